@@ -85,6 +85,7 @@ nav:
           - web-ui.md
           - security.md
           - deploying.md
+          - asgi.md
           - platforms.md
           - tracing.md
           - backup.md

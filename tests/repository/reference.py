@@ -20,7 +20,14 @@ from holdfast_cluster.cli.common import options as cli_options
 from holdfast_cluster.cli.common.selection import filter_options
 from holdfast_cluster.cli.main import cli
 
-API_MODULES = ("holdfast", "holdfast.testing", "holdfast.log", "holdfast.telemetry")
+API_MODULES = (
+    "holdfast",
+    "holdfast.testing",
+    "holdfast.asgi",
+    "holdfast.aws_lambda",
+    "holdfast.log",
+    "holdfast.telemetry",
+)
 NOTE = "<!-- Written by HOLDFAST_WRITE_DOCS=1 pytest tests/repository/test_reference.py: edit the code instead. -->\n"
 
 # ---------------------------------------------------------------- commands

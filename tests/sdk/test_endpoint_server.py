@@ -45,6 +45,30 @@ async def test_port_in_use_raises_with_the_address() -> None:
             await Endpoint([plain]).start(f"127.0.0.1:{port}")
 
 
+@pytest.mark.parametrize(
+    ("variables", "bind", "expected"),
+    [
+        ({"PORT": "8123"}, None, "0.0.0.0:8123"),
+        ({"PORT": "8123"}, "127.0.0.1:9", "127.0.0.1:9"),
+        ({"PORT": "invalid", "HOLDFAST_BIND": "127.0.0.1:9"}, None, "127.0.0.1:9"),
+        ({"PORT": ""}, None, "127.0.0.1:9080"),
+        ({"PORT": "http"}, None, "PORT must be a port number, got 'http'"),
+        ({"PORT": "70000"}, None, "PORT must be a port number, got '70000'"),
+    ],
+)
+def test_serve_uses_port_unless_an_address_is_named(variables, bind, expected, monkeypatch) -> None:
+    async def listen(self, address, tls):
+        raise OSError("not in this test")
+
+    monkeypatch.setattr("holdfast._servicer.Servicer.listen", listen)
+    for tuning in ("gc.freeze", "gc.set_threshold", "keep_freed_memory", "set_up_logging"):
+        monkeypatch.setattr(f"holdfast.endpoint.{tuning}", lambda *arguments: None)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(OSError, match=expected):
+        serve([plain], bind=bind)
+
+
 def test_serve_outside_the_main_thread_suggests_endpoint() -> None:
     with ThreadPoolExecutor() as threads, pytest.raises(RuntimeError, match=r"async with Endpoint\(\[\.\.\.\]\)"):
         threads.submit(serve, [plain], bind="127.0.0.1:0").result()

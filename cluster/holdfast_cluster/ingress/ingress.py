@@ -51,7 +51,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
-from holdfast_partition_processor.endpoints.http.uri import is_http
+from holdfast_partition_processor.invoker.protocol_versions import uses_restate_sdk
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.model.command import (
     Cancel,
@@ -226,7 +226,7 @@ class Ingress:
     def uses_restate_sdk(self, service: str) -> bool:
         """Return whether the service's app uses one of Restate's SDKs."""
         registered = self._catalog().services.get(service)
-        return registered is not None and is_http(registered.deployment.address)
+        return registered is not None and uses_restate_sdk(registered.deployment)
 
     def is_private(self, service: str, handler: str) -> bool:
         """Return whether the handler is private in the newest deployment that has it."""

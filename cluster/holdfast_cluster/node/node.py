@@ -145,6 +145,7 @@ class Node:
         tls = self.security.endpoint_context
         self.traces: Exporter | None
         self.traces, tracing = open_traces(os.environ, self.name, self.cluster)
+        log_level = logging.getLevelNamesMapping().get(config.invoker.log_level.upper(), 0)
         self.http_endpoints = HttpEndpoints(
             HttpEnvironment(
                 cluster=self.cluster,
@@ -152,6 +153,7 @@ class Node:
                 tls=tls,
                 attempt_memory_bytes=config.invoker.attempt_memory_max_bytes,
                 frame_memory_bytes=config.invoker.memory_max_bytes,
+                log_level=log_level,
             )
         )
         self.deployment_admin = DeploymentAdmin(
@@ -200,7 +202,6 @@ class Node:
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.log: LogNode | None = None
         self.metadata: Coordination | None = None
-        log_level = logging.getLevelNamesMapping().get(config.invoker.log_level.upper(), 0)
         self.sessions = EndpointSessions(self.name, SessionOptions(Limits(log_level=log_level), tls=tls))
         self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
         self.stalled: dict[int, StalledInvocations] = {}

@@ -117,13 +117,14 @@ class Opener:
         return state
 
     def frames(self, attempt: Attempt, journal: bytes, state: EagerState, predecessor: int = 0) -> bytes:
-        """Return Open, Start and the journal. Over HTTP, the head of the stream's request takes the place of Open."""
+        """Return Open, Start and the journal. For Restate's SDKs, the request's head takes the place of Open."""
         row, protocol, now_ms = attempt.invocation, attempt.protocol, self._host.now_ms()
         text_id = encode_invocation_id(row.id)
         key = split(row.target.key)[1] if row.target.key else ""
         trace = None
         if self._spans is not None:
-            attempt.trace = AttemptTrace.start(self._spans, row, journal, attempt.earlier_output)
+            if attempt.trace is None:  # A continued attempt has one.
+                attempt.trace = AttemptTrace.start(self._spans, row, journal, attempt.earlier_output)
             trace = None if attempt.trace is None else attempt.trace.context
         start = _start_frame(attempt, text_id, key, state, now_ms)
         if isinstance(attempt.stream, HttpStream):
@@ -133,7 +134,8 @@ class Opener:
             elif self._spans is not None:
                 fields += trace_fields(untraced(row.id))
             attempt.stream.prepare(row.target.service, row.target.handler, key, protocol, fields)
-            return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
+            if protocol:
+                return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
         opening = _open_message(row, text_id, key, state, now_ms)
         opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
         if predecessor:

@@ -28,6 +28,9 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
     def is_stopped(self, invocation: Invocation) -> bool:
         """Return whether the partition's rules set one of the invocation's limits to 0."""
 
+    def read_invocation(self, invocation_id: bytes) -> Invocation | None:
+        """Return the invocation's current row."""
+
     def read_journal(self, invocation_id: bytes, entries: int) -> bytes | None:
         """Return the first ``entries`` frames of the journal, or None if it has fewer."""
 

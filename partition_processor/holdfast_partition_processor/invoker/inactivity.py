@@ -59,7 +59,7 @@ class InactivityMonitor:
 
     def _check(self, attempt: Attempt) -> None:
         assert attempt.resolved is not None
-        if attempt.stored_bytes < attempt.submitted_bytes:
+        if attempt.stored_bytes < attempt.submitted_bytes or (attempt.is_parked and not attempt.must_suspend):
             attempt.quiet_since_ms = self.now_ms  # The endpoint is waiting for the node.
             return
         settings = attempt.resolved.settings

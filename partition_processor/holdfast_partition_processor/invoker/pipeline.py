@@ -72,9 +72,14 @@ class Pipelines:
 
     def open(self, holder: Attempt) -> None:
         """Send the queued calls behind the holder's attempt that was opened just now, if it is its first."""
-        row, stream = holder.invocation, cast(SessionStream, holder.stream)
+        row, stream = holder.invocation, holder.stream
         is_first = row.attempt == row.commands == 1
-        if not is_first or holder.phase is not OPEN or holder.protocol or not stream.accepts_successor:
+        if (
+            not is_first
+            or holder.phase is not OPEN
+            or not isinstance(stream, SessionStream)
+            or not stream.accepts_successor
+        ):
             return
         inbox = self.host.read_inbox(row, self.depths.get(row.target.service, DEPTH_MAX))
         if inbox is not None:

@@ -3,7 +3,7 @@
 ::
 
     V5   Failures have no metadata, and Start has no random seed.
-    V6   The format of journals, and the version of sessions over gRPC.
+    V6   The format of journals, and the version of Holdfast's own SDK on every transport.
     V7   Start has the idempotency key. A step outcome can be acknowledged instead of sent back.
          Suspensions are trees of futures; see `machine.invocation.suspension`.
 
@@ -29,10 +29,15 @@ WITHOUT_METADATA = 5
 WITH_ACKS = 7
 
 
+def uses_restate_sdk(deployment: Deployment) -> bool:
+    """Return whether the deployment's app speaks Restate's protocol, without Holdfast's extensions."""
+    return deployment.http is not None and not deployment.http.native
+
+
 def choose_version(invocation: Invocation, deployment: Deployment, version_max: int) -> int:
     """Return the protocol version for the invocation's next attempt. Raises CatalogError if there is no common one."""
     low, high = deployment.min_protocol_version, deployment.max_protocol_version
-    if deployment.http is None:
+    if not uses_restate_sdk(deployment):
         low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION
     else:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)

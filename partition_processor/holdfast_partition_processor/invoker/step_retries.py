@@ -52,6 +52,7 @@ class RetryOwner(Protocol):
     def send(self, attempt: Attempt, frames: bytes) -> None: ...
     def half_close(self, attempt: Attempt) -> None: ...
     def fail_in_step(self, attempt: Attempt, failed: Failed) -> None: ...
+    def continue_parked(self, attempt: Attempt) -> None: ...
 
 
 class _BackOff(NamedTuple):
@@ -118,7 +119,8 @@ class StepRetries:
             return frame
         self._linger_until_ms = 0
         self._decide(report)
-        report.suspends = bool(report.due_ms) and self._is_idle and (self._attempt.half_closed or self._must_suspend())
+        cannot_wait = self._attempt.half_closed or self._attempt.one_way is not None
+        report.suspends = bool(report.due_ms) and self._is_idle and (cannot_wait or self._must_suspend())
         body = report.SerializeToString()
         added = len(body) - len(frame.body)
         self._attempt.non_journal_bytes += added
@@ -220,7 +222,7 @@ class StepRetries:
             self._stored_at[self._unsubmitted.pop()] = attempt.submitted_bytes
         if attempt.phase is not OPEN or not (self._stored_at or self._final):
             return
-        if self._is_idle and self._final is not None:
+        if (self._is_idle or attempt.is_parked) and self._final is not None:
             self._owner.fail_in_step(attempt, self._final)
         elif attempt.must_suspend or (self._is_idle and self._must_suspend()):
             self._owner.half_close(attempt)
@@ -229,8 +231,10 @@ class StepRetries:
                 poll_ms = self._policy.now_ms() + STOPPED_POLL_MS
                 heapq.heappush(self._backing_off, self._due.pop()._replace(due_ms=poll_ms))
             self._set_timer()
-        else:
+        elif attempt.one_way is None:
             self._release_due()
+        elif self._due and attempt.is_parked:  # Only a new request can carry the retry.
+            self._owner.continue_parked(attempt)
 
     def _must_suspend(self) -> bool:
         """Return whether an attempt in which no step runs should end instead of waiting for its retries."""

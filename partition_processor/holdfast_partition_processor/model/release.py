@@ -78,6 +78,8 @@ def required_format(command: c.Command) -> int:
             return 2 if any(call.flow is not None for _, call in calls) else 1
         case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
             return 3
+        case c.RegisterDeployment(deployment=c.Deployment(http=c.HttpEndpoint(native=True))):
+            return 3
         case c.RegisterDeployment(deployment=deployment):
             return 2 if deployment.http is not None or any(service.schedules for service in deployment.services) else 1
     return COMMAND_FORMATS[type(command)]

@@ -82,7 +82,7 @@ _EMITTER_LOCK = Lock()
 
 
 class AttemptSink(Protocol):
-    """The destination of an attempt's frames: a session's stream, or an offline replay."""
+    """The destination of an attempt's frames: a session's stream, an HTTP response, or an offline replay."""
 
     @property
     def congested(self) -> bool:
@@ -590,6 +590,21 @@ class Attempt:
         """Return whether the handler waits for a step's result, which the node is about to record."""
         waiters = map(self._journal.waiter, [] if self._steps is None else self._steps.proposed)
         return any(waiter is not None and waiter.awaited for waiter in waiters)
+
+    def use_permits(self, granted: set[int]) -> None:
+        """Start the waiting steps whose permits came with the request, and remove them from ``granted``.
+
+        This is for request-response mode. If steps then wait for other permits while nothing runs, the response ends
+        with HalfClose, and the node continues the attempt in another request.
+        """
+        while self._steps is not None and (usable := granted.intersection(self._steps.awaiting_permit)):
+            granted.remove(step := min(usable))
+            self._steps.admitted(step)
+        if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
+            unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
+            self._send([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
+            if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
+                self._end(encode_frame(MessageType.HALF_CLOSE, b""))
 
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""

@@ -51,8 +51,8 @@ class AttemptEnvironment:
         object.__setattr__(self, "slices", TimeSlices(self.loop, self.monotonic_ms))
         object.__setattr__(self, "clock", NodeClock(self.wall_ms, self.monotonic_ms))
 
-    def for_node(self) -> AttemptEnvironment:
+    def for_node(self, suspends_eagerly: bool = False) -> AttemptEnvironment:
         """Return a copy for the attempts of one node, with its own `clock` but the same time slices."""
-        environment = replace(self)
+        environment = replace(self, suspends_eagerly=suspends_eagerly or self.suspends_eagerly)
         object.__setattr__(environment, "slices", self.slices)
         return environment

@@ -351,3 +351,13 @@ def test_a_second_process_on_the_same_data_is_refused(dev: Dev) -> None:
     assert result.returncode == 1
     assert "another process uses the data directory" in result.stderr
     assert dev.call() == '"one"'
+
+
+@pytest.mark.slow
+def test_the_app_gets_the_variables_in_the_env_file(app: Path, start: Callable[..., Dev]) -> None:
+    (app / ".env").write_text('export SHOP_WORD="hunter2"\nPORT=1\n')
+    (app / "words.py").write_text("import os\nWORD = os.environ['SHOP_WORD']\n")
+    dev = start()
+    dev.expect("shop/say")
+    assert "hunter2" in dev.call()
+    assert "hunter2" not in dev.process.log.read_text()

@@ -186,7 +186,7 @@ async def test_a_response_that_is_no_manifest_is_refused(server: ManifestServer)
     with pytest.raises(DiscoveryError, match="does it expect signed requests"):
         await server.ask(b"")
     server.status = 415
-    with pytest.raises(DiscoveryError, match=r"own SDK is registered as 127.0.0.1:\d+"):
+    with pytest.raises(DiscoveryError, match=r"holdfast.serve is registered as 127.0.0.1:\d+"):
         await server.ask(b"this port speaks gRPC")
     server.status, server.kind = 200, "text/html"
     with pytest.raises(DiscoveryError, match="text/html, which is not an SDK"):

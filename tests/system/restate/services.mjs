@@ -397,14 +397,19 @@ async function aws(request, response) {
   if (body.length > 6291456) return answer(413, {}, JSON.stringify({ Message: "Request must be smaller than 6291456 bytes" }));
   if (process.env.RECORD) console.log(`${body}`.slice(0, 2000));
   try {
-    const result = JSON.stringify(await lambda(JSON.parse(body), {}));
+    const result = JSON.stringify(await lambda(JSON.parse(body), { functionName: fn }));
     if (result.length > 6291556) throw new Error("Response payload size exceeded maximum allowed payload size (6291556 bytes).");
     answer(200, { "content-type": "application/json" }, result);
   } catch (error) {
     answer(200, { "x-amz-function-error": "Unhandled" }, JSON.stringify({ errorType: "Error", errorMessage: error.message }));
   }
 }
-const lambda = forLambda.createEndpointHandler(options);
+// With FUNCTION_PORT, functions run in another process, which takes each event as a POST request to /NAME on that port.
+async function remote(event, { functionName }) {
+  const response = await fetch(`http://127.0.0.1:${process.env.FUNCTION_PORT}/${functionName}`, { method: "POST", body: JSON.stringify(event) });
+  return response.json();
+}
+const lambda = process.env.FUNCTION_PORT ? remote : forLambda.createEndpointHandler(options);
 
 switch (process.env.MODE ?? "both ways") {
   case "Lambda":

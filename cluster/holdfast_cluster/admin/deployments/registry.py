@@ -322,7 +322,9 @@ class DeploymentAdmin:
         try:
             if self._http is not None and is_http(target):
                 wanted = http or HttpEndpoint()
-                return await discover_http(self._http, target, wanted, timeout_s=DISCOVERY_SECONDS_MAX)
+                return await discover_http(
+                    self._http, target, wanted, timeout_s=DISCOVERY_SECONDS_MAX, registered=registered
+                )
             return await self._discover(target, timeout_s=DISCOVERY_SECONDS_MAX, registered=registered)
         except DiscoveryError as error:
             refused = Refused(f"[{error.code}] {error}" if error.code and is_http(target) else str(error))

@@ -37,6 +37,8 @@ def dev(
     The app runs in its own process, is registered automatically, and is restarted when one of its files changes or it
     crashes. Invocations survive all of that, and stopping this command too: start it again and they continue.
 
+    A file .env in the current directory adds variables for the node and the app; those that are set already win.
+
     \b
     Examples:
       holdfast dev app.py
@@ -44,13 +46,16 @@ def dev(
       holdfast dev src/app.ts
       holdfast dev app.py --ephemeral
     """
+    from pathlib import Path
     from tempfile import TemporaryDirectory
 
     from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
     from holdfast_cluster.cli.dev.app_process import AppTarget
+    from holdfast_cluster.cli.dev.env_file import load_env_file
 
     if ephemeral and data_dir is not None:
         raise CommandFailed("--ephemeral and --data-dir can't be used together", USAGE)
+    load_env_file(Path(".env"))
     target = AppTarget.of(app)
     if not ephemeral:
         _run(target, data_dir, config_file, port_base, log_level, settings)

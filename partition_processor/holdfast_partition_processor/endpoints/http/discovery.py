@@ -1,12 +1,18 @@
-"""Fetches the JSON manifest of an HTTP endpoint with ``GET {uri}/discover``."""
+"""Fetches the manifest of an HTTP endpoint with ``GET {uri}/discover``.
+
+The request is the same for every SDK. The response's content type shows which one the app uses: Restate's SDKs respond
+with JSON, and Holdfast's with the DiscoverResponse that it also returns over gRPC.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
 
+from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
+from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.endpoints.address import MalformedAddress
 from holdfast_partition_processor.endpoints.discovery import (
     MANIFEST_BYTES_MAX,
@@ -23,23 +29,32 @@ from holdfast_partition_processor.endpoints.http.client import FetchedResponse, 
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, common_fields
 from holdfast_partition_processor.endpoints.http.manifest import ACCEPT, ManifestError, MisplacedField, read_manifest
 from holdfast_partition_processor.endpoints.http.uri import is_arn
-from holdfast_partition_processor.model.command import HttpEndpoint
+from holdfast_partition_processor.model.command import HttpEndpoint, Service
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import http_binding
 
 HEADERS_MAX = 64
 HEADER_BYTES_MAX = 8 * 1024
 _NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-zA-Z-]+")
 _OURS = re.compile(
-    r"(?i)(x-restate-.*|host|connection|content-length|content-type|accept|transfer-encoding|te|upgrade)"
+    r"(?i)(x-restate-.*|x-holdfast-(mode|log-level)|host|connection|content-length|content-type|accept"
+    r"|transfer-encoding|te|upgrade)"
 )
 _MANIFEST_TYPE = re.compile(rb"application/vnd\.restate\.endpointmanifest\.v[1-5]\+json|application/json")
 
 
 async def discover_http(
-    endpoints: HttpEndpoints, address: str, wanted: HttpEndpoint, *, timeout_s: float = 10.0
+    endpoints: HttpEndpoints,
+    address: str,
+    wanted: HttpEndpoint,
+    *,
+    timeout_s: float = 10.0,
+    registered: Iterable[Service] = (),
 ) -> Manifest:
     """Fetch and validate the manifest, connecting with the settings in ``wanted``. Raises DiscoveryError.
 
-    The result's `http` field has the settings to use for invocations.
+    The result's `http` field has the settings to use for invocations. ``registered`` are the services that the
+    address offered before; see `DiscoverRequest`.
     """
     check_headers(wanted.headers)
     try:
@@ -51,10 +66,16 @@ async def discover_http(
     if shared.identity is not None:
         fields += shared.identity.fields("/discover")
     path = f"{prefix}/discover".encode()
+    inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
     try:
         response = await fetch(
             connections, b"GET", path, fields, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX
         )
+        if inputs and _content_type(response) == http_binding.MANIFEST_TYPE:
+            request = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
+            response = await fetch(
+                connections, b"POST", path, fields, request, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX
+            )
     except HttpFailed as error:
         raise _unreachable_error(address, error, wanted) from error
     return manifest_of(address, response, wanted)
@@ -69,9 +90,11 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
         if response.head.status in (401, 403):
             advice = "does it expect signed requests (security.identity_key), or a header with a token?"
         if response.head.status == 415:  # gRPC servers respond with this, including our own SDK.
-            advice = f"an app with Holdfast's own SDK is registered as {address.partition('://')[2].rstrip('/')}"
+            advice = f"an app that calls holdfast.serve is registered as {address.partition('://')[2].rstrip('/')}"
         raise DiscoveryError(f"{detail}; {advice}", UNREACHABLE)
-    kind = response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+    kind = _content_type(response)
+    if kind == http_binding.MANIFEST_TYPE:
+        return _native_manifest(address, response, wanted)
     if not _MANIFEST_TYPE.fullmatch(kind):
         shown = kind.decode(errors="replace")[:80] or "nothing"
         raise DiscoveryError(f"{address} answers GET /discover with {shown}, which is not an SDK's manifest")
@@ -85,13 +108,29 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
                 "request-response",
                 ONE_WAY,
             )
-        http = replace(wanted, bidirectional=found.bidirectional, compression=found.compression)
+        http = replace(wanted, bidirectional=found.bidirectional, compression=found.compression, native=False)
         return validate(found.services, http)
     except ManifestError as error:
         code = UNFIT if isinstance(error, MisplacedField) else UNREADABLE
         raise DiscoveryError(f"the manifest of {address} is refused: {error}", code) from error
     except DiscoveryError as error:
         raise DiscoveryError(f"the manifest of {address} is refused: {error}", error.code) from error
+
+
+def _native_manifest(address: str, response: FetchedResponse, wanted: HttpEndpoint) -> Manifest:
+    """Read the response of Holdfast's SDK, which can use request-response mode wherever it offers the other one."""
+    is_offered = response.head.headers.get(http_binding.MODE_HEADER) == http_binding.BIDIRECTIONAL
+    http = replace(wanted, bidirectional=is_offered and not response.one_way, compression="", native=True)
+    try:
+        return validate(ep.DiscoverResponse.FromString(response.body), http)
+    except DecodeError as error:
+        raise DiscoveryError(f"the manifest of {address} is not a DiscoverResponse: {error}") from error
+    except DiscoveryError as error:
+        raise DiscoveryError(f"the manifest of {address} is refused: {error}", error.code) from error
+
+
+def _content_type(response: FetchedResponse) -> bytes:
+    return response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
 
 
 def _unreachable_error(address: str, error: HttpFailed, wanted: HttpEndpoint) -> DiscoveryError:

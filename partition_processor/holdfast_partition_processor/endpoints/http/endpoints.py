@@ -1,4 +1,4 @@
-"""HTTP endpoints: apps that use a Restate SDK in any language, on their own servers or on AWS Lambda.
+"""HTTP endpoints: apps that use Holdfast's SDK or one of Restate's, on their own servers or on AWS Lambda.
 
 The invoker uses `HttpEndpoints` like `EndpointSessions`: it requests a stream, and is called back when that is open.
 Deployments at the same host and port share connections.
@@ -25,6 +25,7 @@ from holdfast_partition_processor.endpoints.http.stream import (
 )
 from holdfast_partition_processor.endpoints.http.uri import Uri, is_arn, parse_arn, parse_uri
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
+from holdfast_proto import http_binding
 from holdfast_proto.http2 import Settings
 
 INVOCATION_TYPE = "application/vnd.restate.invocation.v{}"
@@ -46,6 +47,7 @@ class HttpEnvironment(msgspec.Struct, frozen=True):
     options: HttpOptions = HttpOptions()
     attempt_memory_bytes: int = ATTEMPT_MEMORY_BYTES
     frame_memory_bytes: int = FRAME_MEMORY_BYTES
+    log_level: int = 0  # Handlers' log lines are stored from this level on; 0 means none.
 
 
 class HttpTarget:
@@ -55,10 +57,15 @@ class HttpTarget:
         self.deployment = deployment
         self.name = deployment.address
         self.bidirectional = http.bidirectional
+        self.native = http.native
         self.large_frames = owner.large_frames
         self._identity = owner.environment.identity
         self._connections, self._prefix = owner.place(deployment.address, http)
         self._shared = common_fields(owner.environment.cluster, http.headers)
+        if http.native:
+            mode = http_binding.BIDIRECTIONAL if http.bidirectional else http_binding.REQUEST_RESPONSE
+            log_level = b"%d" % owner.environment.log_level
+            self._shared += [(http_binding.MODE_HEADER, mode), (http_binding.LOG_LEVEL_HEADER, log_level)]
         self._heads: dict[tuple[str, str, int], tuple[bytes, list[tuple[bytes, bytes]]]] = {}
         self.dequeued = owner.dequeued
         self.linger = owner.linger
@@ -73,7 +80,7 @@ class HttpTarget:
     def head(self, service: str, handler: str, key: str, version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
         head = self._heads.get((service, handler, version))
         if head is None:
-            kind = INVOCATION_TYPE.format(version).encode()
+            kind = http_binding.INVOCATION_TYPE if self.native else INVOCATION_TYPE.format(version).encode()
             common = [(b"content-type", kind), (b"accept", kind), *self._shared]
             path = f"{self._prefix}/invoke/{service}/{handler}".encode()
             head = self._heads[service, handler, version] = path, common

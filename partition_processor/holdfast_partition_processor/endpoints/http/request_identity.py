@@ -14,6 +14,8 @@ from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from holdfast_proto.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX, TOKEN_HEADER
+
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -26,7 +28,6 @@ TOKEN_REUSE_SECONDS = 30
 CACHED_TOKENS_MAX = 10_000
 POLL_INTERVAL_SECONDS = 1.0
 """How often the key file is checked for changes, while there are requests."""
-_BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 
 class IdentityError(OSError):
@@ -71,7 +72,7 @@ class RequestIdentity:
             if len(self._tokens) >= CACHED_TOKENS_MAX:
                 self._tokens.clear()
             known = self._tokens[path, key] = now, self._sign(path, key, int(now))
-        return SCHEME, (b"x-restate-jwt-v1", known[1])
+        return SCHEME, (TOKEN_HEADER, known[1])
 
     def _stat(self) -> tuple[int, int, int]:
         try:
@@ -134,7 +135,7 @@ def _read(pem: bytes, path: str) -> Ed25519PrivateKey:
 
 
 def _name(key: Ed25519PrivateKey) -> str:
-    return f"publickeyv1_{base58(key.public_key().public_bytes_raw())}"
+    return PUBLIC_KEY_PREFIX + base58(key.public_key().public_bytes_raw())
 
 
 def base58(data: bytes) -> str:
@@ -142,7 +143,7 @@ def base58(data: bytes) -> str:
     number, text = int.from_bytes(data, "big"), ""
     while number:
         number, digit = divmod(number, 58)
-        text = _BASE58[digit] + text
+        text = BASE58_ALPHABET[digit] + text
     return "1" * (len(data) - len(data.lstrip(b"\0"))) + text
 
 

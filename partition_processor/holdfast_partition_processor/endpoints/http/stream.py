@@ -7,6 +7,7 @@
     frames     ◀─  the response body        Reset     ◀─ any end before End, Suspension or Error
 
 A request-response endpoint can't receive while it responds, so its request ends after the known entries.
+Holdfast's own SDK receives HalfClose as a frame, because notifications follow it while steps run.
 
 The request body is retained until the first frame of the response. A server that closes a connection reports or drops
 the requests that it did not process, and those are resent transparently on another connection.
@@ -70,6 +71,8 @@ class Target(Protocol):
     def name(self) -> str: ...
     @property
     def bidirectional(self) -> bool: ...
+    @property
+    def native(self) -> bool: ...
     @property
     def large_frames(self) -> LargeFrames: ...
     def connect(self, user: LinkUser) -> None: ...
@@ -195,7 +198,7 @@ class HttpStream(Receiver):
     def send(self, frames: bytes) -> None:
         if self.ended:
             return  # The next attempt finds these frames in its journal.
-        if frames[:2] == _HALF_CLOSE:
+        if frames[:2] == _HALF_CLOSE and not self._target.native:
             self.ended, frames = True, b""
         elif not self._target.bidirectional:
             self.ended = True
@@ -203,6 +206,13 @@ class HttpStream(Receiver):
             self._sent.append(frames)
         if self._exchange is not None:
             self._exchange.send(frames, self.ended)
+
+    def successor(self, user: HttpUser) -> HttpStream:
+        """Return a stream for a further request of the same attempt. Call `prepare`, `send` and `connect` on it."""
+        return HttpStream(self._target, user)
+
+    def connect(self) -> None:
+        self._target.connect(self)
 
     def connected(self, link: Link) -> None:
         """Start the request on ``link``."""

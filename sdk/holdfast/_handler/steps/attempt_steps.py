@@ -124,6 +124,20 @@ class AttemptSteps:
         return len(self._executing) == len(self._backing_off)
 
     @property
+    def awaiting_permit(self) -> list[int]:
+        """The completion ids of the steps whose requests for a permit are not granted yet."""
+        return [number for number, step in self._permit_requests.items() if step is not None]
+
+    @property
+    def only_awaits_permits(self) -> bool:
+        """Whether steps wait for permits while no step runs."""
+        waiting = {*self.awaiting_permit}
+        if not waiting:
+            return False
+        waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
+        return all(step.completion_id in waiting for step in self._executing)
+
+    @property
     def awaiting_retry(self) -> list[int]:
         """The completion ids of the failed steps whose results the handler still needs."""
         return [number for number, step in self._backing_off.items() if not step.is_settled]

@@ -1,0 +1,1 @@
+"""Serves handlers over HTTP, with one request for each attempt."""

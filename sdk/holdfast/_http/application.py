@@ -1,0 +1,227 @@
+"""The ASGI application that serves handlers: it routes requests, verifies them, and owns the process's threads.
+
+::
+
+    GET or POST  .../discover                      the manifest
+    POST         .../invoke/{service}/{handler}    one attempt
+    GET          .../health                        200, without a signature
+
+Routes are matched at the end of the path, because frameworks and proxies disagree on whether a prefix is removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from contextvars import copy_context
+
+from google.protobuf.message import DecodeError
+
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.registration import ServiceBase
+from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.telemetry import Telemetry
+from holdfast._handler.threads import WorkerThreads
+from holdfast._http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
+from holdfast._http.identity import IdentityKeys
+from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Scope, Send, response_body, response_start
+from holdfast._schedule_inputs import with_encoded_inputs, with_stored_inputs
+from holdfast._sdk_logger import SdkLogger
+from holdfast.codec import Codec
+from holdfast.discovery import check_services, handlers_of, manifest
+from holdfast.errors import DefinitionError
+from holdfast.interceptor import Interceptor
+from holdfast.logging import set_up as set_up_logging
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import http_binding as binding
+
+logger = SdkLogger()
+
+DISCOVERY_BYTES_MAX = 8 * 1024 * 1024
+"""Largest discovery request. It holds parts of an earlier manifest, and nodes accept none that is larger."""
+_TEXT = b"text/plain; charset=utf-8"
+
+
+class Application:
+    """An ASGI application that serves handlers; see `holdfast.asgi.app`.
+
+    Threads are started with the first attempt: a mounted application gets no lifespan events, and a server may fork
+    its workers after it has imported the application.
+    """
+
+    def __init__(
+        self,
+        services: Iterable[ServiceBase],
+        *,
+        identity_keys: IdentityKeys | None,
+        warns_if_unsigned: bool,
+        interceptors: Iterable[Interceptor],
+        codec: Codec | None,
+        bidirectional: bool,
+        handler_threads: int,
+        step_threads: int,
+        step_result_bytes_max: int,
+        request_bytes_max: int,
+        frame_bytes_max: int,
+        log_level: int | None,
+    ) -> None:
+        checked = check_services(services)
+        self._handlers = handlers_of(checked, interceptors)
+        self._manifest = with_encoded_inputs(manifest(checked), codec)
+        self._identity_keys = identity_keys
+        self._must_warn = warns_if_unsigned and identity_keys is None
+        self._codec = codec
+        self._bidirectional = bidirectional
+        self._handler_threads_max = _positive(handler_threads, "handler_threads")
+        self._step_threads_max = _positive(step_threads, "step_threads")
+        self._step_result_bytes_max = _positive(step_result_bytes_max, "step_result_bytes_max")
+        self._request_bytes_max = _positive(request_bytes_max, "request_bytes_max")
+        self._frame_bytes_max = frame_bytes_max
+        self._log_level = log_level
+        self._context = copy_context()  # Handlers must not see the variables of the request that came first.
+        self._environment: AttemptEnvironment | None = None
+        self._threads: list[WorkerThreads] = []
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await self._follow_lifespan(receive, send)
+        elif scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        else:
+            headers: dict[bytes, bytes] = dict(scope["headers"])
+            try:
+                await self._route(scope, headers, receive, send)
+            except Refused as refusal:
+                await _send_refusal(refusal, headers, receive, send)
+
+    async def close(self) -> None:
+        """Close the steps' resources and stop the threads. Call it at shutdown if the application is mounted."""
+        environment, self._environment = self._environment, None
+        self._stop_threads()
+        if environment is not None:
+            environment.steps.detached.stop_all()
+            await environment.steps.resources.close()
+
+    async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
+        while (await receive())["type"] == "lifespan.startup":
+            await send({"type": "lifespan.startup.complete"})
+        await self.close()
+        await send({"type": "lifespan.shutdown.complete"})
+
+    async def _route(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> None:
+        match scope["method"], scope["path"].split("/")[-3:]:
+            case "POST", ["invoke", service, handler]:
+                await self._invoke(service, handler, headers, receive, send)
+            case "GET" | "POST", [*_, "discover"]:
+                self._verify(headers, "/discover")
+                is_bidirectional = self._bidirectional and scope.get("http_version") == "2"
+                await self._discover(is_bidirectional, receive, send)
+            case "GET" | "HEAD", [*_, "health"]:
+                await send(response_start(200, _TEXT))
+                await send(response_body(b"ok\n", is_last=True))
+            case _:
+                raise Refused(404, "this is a Holdfast app: register it with a node, and send calls to that node")
+
+    def _verify(self, headers: dict[bytes, bytes], path: str) -> str | None:
+        """Return the object key that the request was signed for, or None without identity keys. Raises Refused."""
+        if self._identity_keys is not None:
+            return self._identity_keys.verify(headers.get(binding.TOKEN_HEADER), path, time.time())
+        if self._must_warn:
+            self._must_warn = False
+            logger.warning(
+                "requests are not verified: anyone who reaches this app can run its handlers; set identity_keys"
+            )
+        return None
+
+    async def _discover(self, is_bidirectional: bool, receive: Receive, send: Send) -> None:
+        try:
+            stored = ep.DiscoverRequest.FromString(await _read_body(receive, DISCOVERY_BYTES_MAX)).schedule_inputs
+        except DecodeError:
+            raise Refused(400, "the request is not a DiscoverRequest") from None
+        response = self._manifest if self._codec is None else with_stored_inputs(self._manifest, self._codec, stored)
+        mode = binding.BIDIRECTIONAL if is_bidirectional else binding.REQUEST_RESPONSE
+        await send(response_start(200, binding.MANIFEST_TYPE, [(binding.MODE_HEADER, mode)]))
+        await send(response_body(response.SerializeToString(), is_last=True))
+
+    async def _invoke(
+        self, service: str, handler: str, headers: dict[bytes, bytes], receive: Receive, send: Send
+    ) -> None:
+        signed_key = self._verify(headers, f"/invoke/{service}/{handler}")
+        definition = self._handlers.get((service, handler))
+        advice = "register the app again (`holdfast deployments register`)"
+        if definition is None:
+            raise Refused(404, f"this app does not serve {service}/{handler}: if the handler was renamed, {advice}")
+        if headers.get(b"content-type") != binding.INVOCATION_TYPE:
+            raise Refused(415, f"the content type must be {binding.INVOCATION_TYPE.decode()}: {advice}")
+        if _number(headers, b"content-length") > self._request_bytes_max:
+            raise too_large(self._request_bytes_max)
+        is_bidirectional = headers.get(binding.MODE_HEADER) == binding.BIDIRECTIONAL
+        head = RequestHead(definition, is_bidirectional, _number(headers, binding.LOG_LEVEL_HEADER), signed_key)
+        # Each request gets its own copy, because any node may have sent it.
+        environment = self._shared_environment().for_node(suspends_eagerly=not is_bidirectional)
+        await AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max).run(receive, send)
+
+    def _shared_environment(self) -> AttemptEnvironment:
+        """Return the environment of the running loop. Test clients may use another loop for each request."""
+        loop = asyncio.get_running_loop()
+        if self._environment is None or self._environment.loop is not loop:
+            if self._log_level is not None:
+                set_up_logging(self._log_level)
+            self._stop_threads()
+            handler_threads = WorkerThreads(loop, "holdfast-handler", self._handler_threads_max)
+            step_threads = WorkerThreads(loop, "holdfast-step", self._step_threads_max)
+            self._threads = [handler_threads, step_threads]
+            steps = StepExecutor(loop, step_threads, result_bytes_max=self._step_result_bytes_max)
+            telemetry = steps.watch = Telemetry.installed()
+            self._environment = AttemptEnvironment(
+                loop, steps, handler_threads, codec=self._codec, telemetry=telemetry, context=self._context
+            )
+        return self._environment
+
+    def _stop_threads(self) -> None:
+        while self._threads:
+            self._threads.pop().close()
+
+
+async def _read_body(receive: Receive, bytes_max: int) -> bytes:
+    """Return the whole body of a request. Raises Refused."""
+    body = bytearray()
+    try:
+        async with asyncio.timeout(REQUEST_SECONDS_MAX):
+            while True:
+                message = await receive()
+                body += message.get("body", b"")
+                if len(body) > bytes_max:
+                    raise too_large(bytes_max)
+                if not message.get("more_body", False):
+                    return bytes(body)
+    except TimeoutError:
+        raise Refused(408, f"the request did not arrive within {REQUEST_SECONDS_MAX:g} s") from None
+
+
+async def _send_refusal(refusal: Refused, headers: dict[bytes, bytes], receive: Receive, send: Send) -> None:
+    is_open = headers.get(binding.MODE_HEADER) == binding.BIDIRECTIONAL
+    await send(response_start(refusal.status, _TEXT, [(b"x-content-type-options", b"nosniff")]))
+    await send(response_body(f"{refusal}\n".encode(errors="replace"), is_last=not is_open))
+    if is_open:  # See CLOSE_SECONDS_MAX.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_SECONDS_MAX):
+                while (await receive()).get("more_body", False):
+                    continue
+        await send(response_body(b"", is_last=True))
+
+
+def _number(headers: dict[bytes, bytes], name: bytes) -> int:
+    """Return the value of a numeric header; 0 if it is absent. Raises Refused."""
+    value = headers.get(name, b"0")
+    if not value.isdigit() or len(value) > 18:
+        raise Refused(400, f"the header {name.decode()} must be a number")
+    return int(value)
+
+
+def _positive(value: object, name: str) -> int:
+    if not isinstance(value, int) or value < 1:
+        raise DefinitionError(f"{name} must be a positive integer, got {value!r}")
+    return value

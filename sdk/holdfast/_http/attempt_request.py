@@ -1,0 +1,231 @@
+"""One attempt in one HTTP request. The bodies carry the frames that a session's stream would.
+
+::
+
+    request body    Open, Start, the journal, and then
+                      bidirectional:      further frames, until the node has received the last one of the response
+                      request-response:   a StepLimit for each permit that the attempt holds
+    response body   the attempt's frames
+
+In request-response mode no result can arrive, so the handler suspends as soon as it waits and no step runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from holdfast._handler.attempt import LOADING, Attempt
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.journal.journal import ProtocolError
+from holdfast._http.identity import UNAUTHORIZED
+from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send, response_body, response_start
+from holdfast._session import CONGESTED_BYTES
+from holdfast._session_host import STEP_HEARTBEAT_SECONDS
+from holdfast.codec import CodecFailed
+from holdfast.handler import HandlerDefinition
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, PROTOCOL_VERSION, MessageType, encode_frame
+from holdfast_proto.http_binding import INVOCATION_TYPE
+
+CLOSE_SECONDS_MAX = 5.0
+"""How long a bidirectional response stays open after its last frame, until the node ends the request. Hypercorn drops
+the whole connection if data arrives for a response that has ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class RequestHead:
+    """The facts about an attempt that its request's path and headers contain."""
+
+    definition: HandlerDefinition
+    is_bidirectional: bool
+    log_level: int
+    signed_key: str | None
+    """The object key that the signature names; None if signatures are not verified."""
+
+
+class AttemptRequest:
+    """Passes the frames of a request to an `Attempt`, and is the `AttemptSink` that writes the response."""
+
+    def __init__(
+        self, head: RequestHead, environment: AttemptEnvironment, request_bytes_max: int, frame_bytes_max: int
+    ) -> None:
+        self._head = head
+        self._environment = environment
+        self._loop = environment.loop
+        self._request_bytes_max = request_bytes_max
+        self._frame_bytes_max = frame_bytes_max
+        self._attempt: Attempt | None = None
+        self._input = bytearray()  # the start of an incomplete frame
+        self._input_bytes = 0
+        self._granted: set[int] = set()  # steps whose permits came with the request, and have not started
+        self._output: list[bytes] = []
+        self._output_bytes = 0
+        self._is_running = False  # the handler may advance
+        self._has_ended = False  # no further frames are produced
+        self._refusal: Refused | None = None
+        self._changed = asyncio.Event()
+        self._request_ended = asyncio.Event()
+        self._timer = self._loop.call_later(REQUEST_SECONDS_MAX, self._time_out)
+
+    async def run(self, receive: Receive, send: Send) -> None:
+        """Run the attempt until it ends or the node disconnects. Raises Refused if no response has started."""
+        reader = self._loop.create_task(self._read_request(receive))
+        reader.add_done_callback(lambda _: self._abort())
+        try:
+            await self._write_response(send)
+        finally:
+            self._timer.cancel()
+            self._abort()
+            if not reader.cancel():
+                reader.result()  # Let the server report an unexpected exception.
+
+    # ------------------------------------------------------------ the request
+
+    async def _read_request(self, receive: Receive) -> None:
+        """Read until the node disconnects, or ends a bidirectional request."""
+        try:
+            while (message := await receive())["type"] == "http.request":
+                is_last = not message.get("more_body", False)
+                if not self._has_ended:
+                    self._feed(message.get("body", b""), is_last)
+                if is_last and self._head.is_bidirectional:
+                    return
+                await asyncio.sleep(0)  # A long journal must not hold up the server's other requests.
+        finally:
+            self._request_ended.set()
+
+    def _feed(self, data: bytes, is_last: bool) -> None:
+        try:
+            self._input_bytes += len(data)
+            if self._input_bytes > self._request_bytes_max:
+                raise too_large(self._request_bytes_max)
+            self._input += data
+            self._read_frames()
+            is_loaded = self._attempt is not None and self._attempt.phase is not LOADING
+            if is_last and (self._input or not is_loaded):
+                raise ProtocolError("the request ends within its journal")
+        except (DecodeError, ProtocolError, CodecFailed) as error:
+            self._refuse(Refused(400, f"{type(error).__name__}: {error}"))
+        except Refused as refusal:
+            self._refuse(refusal)
+        else:
+            if is_loaded and (is_last or self._head.is_bidirectional):
+                self._loop.call_soon(self._advance)  # Handlers run in callbacks of the loop, outside any task.
+
+    def _read_frames(self) -> None:
+        data, position = self._input, 0
+        while len(data) - position >= HEADER_BYTES:
+            code, _, length = HEADER.unpack_from(data, position)
+            if length > FRAME_BYTES_MAX:
+                raise Refused(413, f"a frame of type 0x{code:04x} has {length} bytes, the limit is {FRAME_BYTES_MAX}")
+            end = position + HEADER_BYTES + length
+            if end > len(data):
+                break
+            self._read_frame(code, bytes(data[position + HEADER_BYTES : end]))
+            position = end
+        del data[:position]
+
+    def _read_frame(self, code: int, body: bytes) -> None:
+        if self._attempt is None:
+            if code != MessageType.OPEN:
+                raise ProtocolError(f"message type 0x{code:04x} instead of Open")
+            self._attempt = self._open(ep.Open.FromString(body))
+        elif code == MessageType.HALF_CLOSE:
+            self._attempt.half_close()
+        elif code == MessageType.STEP_LIMIT and not self._head.is_bidirectional:
+            self._granted.add(ep.StepLimit.FromString(body).step)
+        else:
+            self._attempt.receive(code, body)
+
+    def _open(self, opening: ep.Open) -> Attempt:
+        head = self._head
+        if opening.protocol_version != PROTOCOL_VERSION:
+            raise Refused(415, f"protocol version {opening.protocol_version}, this SDK speaks {PROTOCOL_VERSION}")
+        if head.signed_key not in (None, opening.key):
+            raise Refused(UNAUTHORIZED, "the request was signed for another key")
+        if opening.predecessor:
+            raise ProtocolError("calls are not pipelined over HTTP")
+        attempt = Attempt(head.definition, opening, self, self._environment, self._frame_bytes_max, head.log_level)
+        if not head.is_bidirectional:
+            attempt.half_close()
+        return attempt
+
+    # ------------------------------------------------------------ the attempt
+
+    def _advance(self) -> None:
+        if self._has_ended or self._attempt is None:
+            return
+        if not self._is_running:
+            self._is_running = True
+            self._timer.cancel()
+            self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, self._attempt)
+        self._attempt.advance()
+
+    def _send_heartbeat(self, attempt: Attempt) -> None:
+        self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, attempt)
+        if not self._has_ended:
+            attempt.send_heartbeat()
+
+    def _time_out(self) -> None:
+        self._refuse(Refused(408, f"the journal did not arrive within {REQUEST_SECONDS_MAX:g} s"))
+
+    def _refuse(self, refusal: Refused) -> None:
+        self._refusal = refusal
+        self._abort()
+
+    def _abort(self) -> None:
+        """Stop the handler and its steps. They are not detached: the next attempt may reach any other process."""
+        self._has_ended = True
+        self._changed.set()
+        if self._attempt is not None:
+            self._attempt.abort()
+
+    @property
+    def congested(self) -> bool:
+        return self._output_bytes > CONGESTED_BYTES
+
+    def send(self, frames: list[bytes]) -> None:
+        self._output += frames
+        self._output_bytes += sum(map(len, frames))
+        self._changed.set()
+        if self._attempt is not None and not self._head.is_bidirectional and not self._has_ended:
+            self._loop.call_soon(self._attempt.use_permits, self._granted)
+
+    def end(self, frames: list[bytes], last: bytes) -> None:
+        self._has_ended = True
+        self.send([*frames, last])
+
+    # ------------------------------------------------------------ the response
+
+    async def _write_response(self, send: Send) -> None:
+        """Write frames as they are produced. The response starts with the first, so a refusal can set its status."""
+        has_started = is_last = False
+        while not is_last:
+            await self._changed.wait()
+            self._changed.clear()
+            if self._refusal is not None:
+                if not has_started:
+                    raise self._refusal
+                reset = ep.Reset(code=self._refusal.status, message=str(self._refusal))
+                self._output.append(encode_frame(MessageType.RESET, reset.SerializeToString()))
+            data, is_last = b"".join(self._output), self._has_ended
+            self._output.clear()
+            if not has_started:
+                has_started = True
+                await send(response_start(200, INVOCATION_TYPE))
+            await send(response_body(data, is_last=is_last and not self._head.is_bidirectional))
+            if self.congested:
+                self._loop.call_soon(self._advance)
+            self._output_bytes -= len(data)
+        if self._head.is_bidirectional:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._request_ended.wait(), CLOSE_SECONDS_MAX)
+            await send(response_body(b"", is_last=True))
+
+
+def too_large(bytes_max: int) -> Refused:
+    return Refused(413, f"the request has more than {bytes_max:,} bytes")

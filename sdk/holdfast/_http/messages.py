@@ -1,0 +1,31 @@
+"""The types of the ASGI interface, and responses that are sent whole."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from typing import Any
+
+Scope = MutableMapping[str, Any]
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+Header = tuple[bytes, bytes]
+
+REQUEST_SECONDS_MAX = 300.0
+"""Time allowed for receiving a discovery request, or the journal of an attempt."""
+
+
+class Refused(Exception):
+    """A request is not served. The message is sent to the caller, so it must not contain secrets."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def response_start(status: int, content_type: bytes, headers: Iterable[Header] = ()) -> Message:
+    return {"type": "http.response.start", "status": status, "headers": [(b"content-type", content_type), *headers]}
+
+
+def response_body(data: bytes, *, is_last: bool) -> Message:
+    return {"type": "http.response.body", "body": data, "more_body": not is_last}

@@ -1,0 +1,65 @@
+"""Serves handlers as an ASGI application, on its own or mounted in a web app::
+
+    app = holdfast.asgi.app([greeter])                      # uvicorn module:app
+    api.mount("/holdfast", holdfast.asgi.app([greeter]))    # FastAPI or Starlette
+
+Register its URL with a node, with ``--http1`` unless the server speaks HTTP/2.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from holdfast._handler.registration import ServiceBase
+from holdfast._handler.steps.executor import RESULT_BYTES_MAX
+from holdfast._http.application import Application as Application
+from holdfast._http.identity import IdentityKeys
+from holdfast.codec import Codec
+from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX
+from holdfast.interceptor import Interceptor
+from holdfast_proto.framing import FRAME_BYTES_MAX
+
+__all__ = ["app"]
+
+REQUEST_BYTES_MAX = 256 * 1024 * 1024
+
+
+def app(
+    services: Iterable[ServiceBase],
+    *,
+    identity_keys: Iterable[str] | None = None,
+    interceptors: Iterable[Interceptor] = (),
+    codec: Codec | None = None,
+    bidirectional: bool = True,
+    handler_threads: int = HANDLER_THREADS_MAX,
+    step_threads: int = STEP_THREADS_MAX,
+    step_result_bytes_max: int = RESULT_BYTES_MAX,
+    request_bytes_max: int = REQUEST_BYTES_MAX,
+    log_level: int | None = logging.INFO,
+) -> Application:
+    """Return an ASGI application that serves handlers on the server's asyncio loop.
+
+    ``identity_keys`` are the public keys that ``holdfast identity`` prints, by default those in
+    ``HOLDFAST_IDENTITY_KEYS``. With keys, only requests that a node has signed are served; without, all are.
+
+    Over HTTP/2, handlers receive results while they run. Pass ``bidirectional=False`` if a proxy or middleware buffers
+    requests or responses. ``request_bytes_max`` limits a request, which holds the invocation's journal and state.
+    ``log_level=None`` leaves logging as it is. The other options are those of `holdfast.serve`.
+
+    Raises DefinitionError for services that can't be served and for malformed keys.
+    """
+    return Application(
+        services,
+        identity_keys=IdentityKeys.configured(identity_keys),
+        warns_if_unsigned=True,
+        interceptors=interceptors,
+        codec=codec,
+        bidirectional=bidirectional,
+        handler_threads=handler_threads,
+        step_threads=step_threads,
+        step_result_bytes_max=step_result_bytes_max,
+        request_bytes_max=request_bytes_max,
+        frame_bytes_max=FRAME_BYTES_MAX,
+        log_level=log_level,
+    )

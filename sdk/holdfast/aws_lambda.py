@@ -1,0 +1,145 @@
+"""Serves handlers as an AWS Lambda function::
+
+    handler = holdfast.aws_lambda.handler([greeter])
+
+Register the ARN of a published version with a node. Each attempt is one invocation of the function.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable
+from threading import Lock, Thread
+from typing import Any
+
+import msgspec
+
+from holdfast._handler.registration import ServiceBase
+from holdfast._http.application import Application
+from holdfast._http.identity import IdentityKeys
+from holdfast._http.messages import Message
+from holdfast.codec import Codec
+from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX
+from holdfast.interceptor import Interceptor
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType, decode_frames, encode_frame
+from holdfast_proto.http_binding import INVOCATION_TYPE
+
+__all__ = ["handler"]
+
+BODY_BYTES_MAX = 4_700_000
+"""Largest body that fits, in Base64, into Lambda's limit of 6 MiB for an event or a response."""
+VALUE_BYTES_MAX = 4 * 1024 * 1024
+"""Largest command or step result. A larger one fails terminally, because no retry could deliver it."""
+
+
+def handler(
+    services: Iterable[ServiceBase],
+    *,
+    identity_keys: Iterable[str] | None = None,
+    interceptors: Iterable[Interceptor] = (),
+    codec: Codec | None = None,
+    handler_threads: int = HANDLER_THREADS_MAX,
+    step_threads: int = STEP_THREADS_MAX,
+    log_level: int | None = logging.INFO,
+) -> Callable[[Any, Any], dict[str, Any]]:
+    """Return the entry point of a Lambda function. The options are those of `holdfast.asgi.app`.
+
+    Warm invocations share one event loop, so the resources of steps stay open between them.
+    Raises DefinitionError for services that can't be served and for malformed keys.
+    """
+    return _Function(
+        Application(
+            services,
+            identity_keys=IdentityKeys.configured(identity_keys),
+            warns_if_unsigned=False,  # IAM decides who may invoke a function.
+            interceptors=interceptors,
+            codec=codec,
+            bidirectional=False,
+            handler_threads=handler_threads,
+            step_threads=step_threads,
+            step_result_bytes_max=VALUE_BYTES_MAX,
+            request_bytes_max=2 * BODY_BYTES_MAX,  # Lambda enforces its own, lower limit.
+            frame_bytes_max=VALUE_BYTES_MAX,
+            log_level=log_level,
+        )
+    )
+
+
+class _Event(msgspec.Struct, rename="camel"):
+    """The event that a node sends. API Gateway's REST APIs send the same fields."""
+
+    path: str
+    http_method: str
+    headers: dict[str, str] | None = None
+    body: str | None = None
+    is_base64_encoded: bool = False
+
+
+class _Function:
+    """Converts events into requests to the application, which runs on an event loop in a thread of its own."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._lock = Lock()
+
+    def __call__(self, event: Any, context: Any = None) -> dict[str, Any]:
+        try:
+            request = msgspec.convert(event, _Event)
+            text = request.body or ""
+            body = b64decode(text, validate=True) if request.is_base64_encoded else text.encode()
+        except (msgspec.ValidationError, ValueError) as error:
+            raise ValueError(
+                f"this event does not come from a Holdfast node ({error}): register the function's ARN with "
+                "`holdfast deployments register`, and send calls to the node"
+            ) from None
+        with self._lock:
+            if self._loop is None:
+                self._loop = asyncio.new_event_loop()
+                Thread(target=self._loop.run_forever, name="holdfast-lambda", daemon=True).start()
+        return asyncio.run_coroutine_threadsafe(self._respond(request, body), self._loop).result()
+
+    async def _respond(self, request: _Event, body: bytes) -> dict[str, Any]:
+        headers = [(name.lower().encode(), value.encode()) for name, value in (request.headers or {}).items()]
+        scope = {"type": "http", "method": request.http_method, "path": request.path, "headers": headers}
+        incoming = asyncio.Queue[Message]()
+        incoming.put_nowait({"type": "http.request", "body": body})
+        response = _Response(on_full=lambda: incoming.put_nowait({"type": "http.disconnect"}))
+        await self._application(scope, incoming.get, response.send)
+        return {
+            "statusCode": response.status,
+            "headers": {name.decode(): value.decode() for name, value in response.headers.items()},
+            "body": b64encode(response.body).decode(),
+            "isBase64Encoded": True,
+        }
+
+
+class _Response:
+    """Collects a response. An attempt that outgrows Lambda's limit is stopped, and the frames that fit are returned."""
+
+    def __init__(self, on_full: Callable[[], None]) -> None:
+        self.status = 0
+        self.headers: dict[bytes, bytes] = {}
+        self.body = bytearray()
+        self._on_full = on_full
+        self._is_full = False
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            self.status, self.headers = message["status"], dict(message["headers"])
+            return
+        if self._is_full:
+            return
+        data: bytes = message["body"]
+        free = BODY_BYTES_MAX - len(self.body)
+        if len(data) > free and self.headers[b"content-type"] == INVOCATION_TYPE:
+            fitting = max((end for _, _, _, end in decode_frames(data) if end <= free), default=0)
+            problem = f"the attempt produced more than {BODY_BYTES_MAX:,} bytes, which is all that Lambda can return"
+            error = pb.ErrorMessage(code=413, message=problem)
+            data = data[:fitting] + encode_frame(MessageType.ERROR, error.SerializeToString())
+            self._is_full = True
+            self._on_full()
+        self.body += data

@@ -1,0 +1,186 @@
+"""`holdfast.asgi` and `holdfast.aws_lambda` without a server: signatures, invalid requests, and disconnects.
+
+tests/system/http_apps runs them against a node."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from base64 import b64decode, b64encode
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from holdfast import Context, DefinitionError, ObjectContext, Service, VirtualObject, asgi, aws_lambda
+from holdfast._http.identity import _decode_key
+from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity, base58, make_key
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import http_binding
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, PROTOCOL_VERSION, encode_frame, split_frames
+from holdfast_proto.framing import MessageType as M
+from tests.waiting import until
+
+box = VirtualObject("box")
+slow = Service("slow")
+events: list[str] = []
+PATH = "/invoke/box/name"
+
+
+@box.handler
+async def name(ctx: ObjectContext) -> str:
+    return ctx.key
+
+
+async def forever() -> None:
+    events.append("started")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        events.append("stopped")
+
+
+@slow.handler
+async def hang(ctx: Context) -> None:
+    await ctx.run(forever)
+
+
+def opening(key: str = "a") -> bytes:
+    messages = {
+        M.OPEN: ep.Open(key=key, protocol_version=PROTOCOL_VERSION, invocation_id="inv_1", features=3),
+        M.START: pb.StartMessage(id=b"1" * 24, known_entries=1, key=key),
+        M.INPUT: pb.InputCommandMessage(),
+    }
+    return b"".join(encode_frame(code, message.SerializeToString()) for code, message in messages.items())
+
+
+class Request:
+    """A running request to an application. Its body arrives in ``pieces``."""
+
+    def __init__(self, app: asgi.Application, path: str, pieces: list[bytes], headers: Any = ()) -> None:
+        self.status, self.body = 0, b""
+        self.incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        for number, piece in enumerate(pieces, 1):
+            self.incoming.put_nowait({"type": "http.request", "body": piece, "more_body": number < len(pieces)})
+        headers = [(b"content-type", http_binding.INVOCATION_TYPE), *headers]
+        scope = {"type": "http", "method": "POST", "path": f"/mounted{path}", "headers": headers}
+        self.task = asyncio.create_task(app(scope, self.incoming.get, self._send))
+
+    async def _send(self, message: Any) -> None:
+        self.status = message.get("status", self.status)
+        self.body += message.get("body", b"")
+
+
+async def post(app: asgi.Application, path: str, pieces: list[bytes], headers: Any = ()) -> Request:
+    request = Request(app, path, pieces, headers)
+    await request.task
+    return request
+
+
+def identity(path: Path, seconds_ahead: float = 0) -> RequestIdentity:
+    if not path.exists():
+        path.write_bytes(make_key())
+    return RequestIdentity(str(path), lambda: time.time() + seconds_ahead)
+
+
+async def test_only_requests_signed_for_this_path_key_and_time_are_served(tmp_path: Path) -> None:
+    old, new, other = (identity(tmp_path / name) for name in ("old", "new", "other"))
+    app = asgi.app([box], identity_keys=f"{old.public_key}, {new.public_key}", log_level=None)
+    for signer in (old, new):
+        assert (await post(app, PATH, [opening()], signer.fields(PATH, "a"))).status == 200
+    token = new.fields(PATH, "a")[1][1]
+    refused = [
+        (),
+        other.fields(PATH, "a"),
+        new.fields("/discover", "a"),
+        new.fields(PATH, "b"),
+        new.fields(PATH),
+        identity(tmp_path / "new", -3_600).fields(PATH, "a"),
+        identity(tmp_path / "new", 3_600).fields(PATH, "a"),
+        *([(http_binding.TOKEN_HEADER, bad)] for bad in (b"", b"..", b"\xff.a", token.rpartition(b".")[0] + b".")),
+    ]
+    assert [(await post(app, PATH, [opening()], each)).status for each in refused] == [401] * len(refused)
+    assert (await post(app, "/discover", [b""])).status == 401
+    await app.close()
+
+
+@pytest.mark.parametrize("keys", ["", " , ", "publickeyv1_abc", "publickeyv1_0", "-----BEGIN-SECRET"])
+def test_empty_or_malformed_keys_are_refused_at_the_start(keys: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOLDFAST_IDENTITY_KEYS", keys)
+    with pytest.raises(DefinitionError, match="holdfast identity") as raised:
+        asgi.app([box])
+    assert "SECRET" not in str(raised.value)
+
+
+def test_keys_without_the_extra_name_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.asymmetric.ed25519", None)
+    with pytest.raises(ImportError, match=r"\[identity\]"):
+        asgi.app([box], identity_keys=["publickeyv1_abc"])
+
+
+def test_public_keys_are_decoded_as_the_node_encodes_them() -> None:
+    rng = Random(1)
+    for zeros in range(33):
+        key = bytes(zeros) + rng.randbytes(32 - zeros)
+        assert _decode_key(f"publickeyv1_{base58(key)}", 1) == key
+
+
+async def test_a_request_may_be_split_anywhere_and_a_truncated_one_is_refused() -> None:
+    app, body = asgi.app([box], log_level=None), opening()
+    whole = await post(app, PATH, [body])
+    assert [code for code, _, _ in split_frames(whole.body)] == [M.OUTPUT, M.END]
+    for cut in range(len(body)):
+        assert (await post(app, PATH, [body[:cut], body[cut:]])).body == whole.body
+        assert (await post(app, PATH, [body[:cut]])).status == 400
+    await app.close()
+
+
+async def test_damaged_requests_always_get_a_response() -> None:
+    app, rng = asgi.app([box], log_level=None), Random(1)
+    for _ in range(300):
+        body = bytearray(opening())
+        body[rng.randrange(len(body))] = rng.randrange(256)
+        assert (await post(app, PATH, [bytes(body)])).status in (200, 400, 413, 415)
+    await app.close()
+
+
+async def test_oversized_and_misdirected_requests_are_refused() -> None:
+    app = asgi.app([box], request_bytes_max=1_000, log_level=None)
+    assert (await post(app, PATH, [], [(b"content-length", b"1001")])).status == 413
+    assert (await post(app, PATH, [HEADER.pack(M.OPEN, 0, 5_000), *[bytes(100)] * 20])).status == 413
+    assert (await post(app, PATH, [HEADER.pack(M.OPEN, 0, 2**31)])).status == 413
+    assert (await post(app, PATH, [opening()], [(b"content-type", b"application/json")])).status == 415
+    assert (await post(app, "/invoke/box/other", [opening()])).status == 404
+    assert (await post(app, "/box/name", [b""])).status == 404
+    await app.close()
+
+
+@pytest.mark.parametrize("how", ["disconnect", "cancellation"])
+async def test_a_lost_request_stops_its_step(how: str) -> None:
+    events.clear()
+    app = asgi.app([slow], log_level=None)
+    request = Request(app, "/invoke/slow/hang", [opening("")])
+    await until(lambda: events)
+    if how == "disconnect":
+        request.incoming.put_nowait({"type": "http.disconnect"})
+    else:
+        request.task.cancel()
+    await until(lambda: events == ["started", "stopped"] and request.task.done())
+    await app.close()
+
+
+def test_a_lambda_function_verifies_signatures_and_explains_foreign_events(tmp_path: Path) -> None:
+    signer = identity(tmp_path / "key")
+    function = aws_lambda.handler([box], identity_keys=[signer.public_key], log_level=None)
+    headers = {"Content-Type": http_binding.INVOCATION_TYPE.decode()}
+    body = b64encode(opening()).decode()
+    event = {"path": PATH, "httpMethod": "POST", "headers": headers, "body": body, "isBase64Encoded": True}
+    assert function(event, None)["statusCode"] == 401
+    headers.update((name.decode(), value.decode()) for name, value in signer.fields(PATH, "a"))
+    assert b'"a"' in b64decode(function(event, None)["body"])
+    for foreign in ({"key1": "value1"}, None, event | {"body": "%"}):
+        with pytest.raises(ValueError, match="deployments register"):
+            function(foreign, None)

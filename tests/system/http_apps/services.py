@@ -1,0 +1,147 @@
+"""The handlers that the tests serve over each HTTP transport, and the entry points for the servers.
+
+Run as a module, it is a Lambda runtime: it passes the body of each POST request to /NAME to that function as its event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections import Counter
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from holdfast import Context, Limit, ObjectContext, RetryPolicy, Service, VirtualObject, asgi, aws_lambda, needs
+from tests.programs.interpreter import SERVICES
+from tests.programs.trees import RETRY
+
+features = Service("features", retry=RETRY)
+clock = VirtualObject("clock")
+coded = Service("coded")
+ONE_AT_A_TIME = Limit(1, "one")
+tries: Counter[str] = Counter()
+
+
+def exclusive(directory: str, number: int) -> int:
+    """Return 0 instead of ``number`` if another step runs at the same time, in any process."""
+    lock = Path(directory, "lock")
+    try:
+        lock.touch(exist_ok=False)
+    except FileExistsError:
+        return 0
+    time.sleep(0.02)
+    lock.unlink()
+    return number
+
+
+async def fails_once(name: str) -> str:
+    tries[name] += 1
+    if tries[name] == 1:
+        raise ConnectionError("the first try fails")
+    return "retried"
+
+
+@features.handler
+async def limited(ctx: Context, directory: str) -> list[Any]:
+    steps = [ctx.step(limit=ONE_AT_A_TIME)(exclusive, directory, number) for number in (1, 2, 3)]
+    return [*await asyncio.gather(*steps, ctx.run(fails_once, ctx.id))]
+
+
+@features.handler
+def limited_in_thread(ctx: Context, directory: str) -> int:
+    ctx.set_attributes(kind="plain")
+    return ctx.step(limit=ONE_AT_A_TIME)(exclusive, directory, 7).result()
+
+
+def always_fails() -> None:
+    raise ConnectionError("down")
+
+
+@features.handler
+async def gives_up(ctx: Context) -> None:
+    await ctx.step(retry=RetryPolicy(initial_interval=0.01, max_attempts=3), limit=ONE_AT_A_TIME)(always_fails)
+
+
+@features.handler
+async def large(ctx: Context, size: int) -> int:
+    return len(await ctx.run(lambda: "x" * size))
+
+
+@features.handler
+async def chatty(ctx: Context, count: int) -> None:
+    ctx.log.warning("emitting %d items", count)
+    for _ in range(count):
+        await ctx.emit("x" * 500_000)
+
+
+@clock.handler
+async def tick(ctx: ObjectContext) -> None:
+    ctx.set("ticked", True)
+
+
+@clock.handler
+async def has_ticked(ctx: ObjectContext) -> bool:
+    return await ctx.get("ticked", bool, False)
+
+
+clock.schedule(tick["main"], every="1 s")
+
+
+class Salted:
+    """A codec that gives other bytes each time, as a cipher does."""
+
+    def encode(self, data: bytes) -> bytes:
+        return os.urandom(8) + data[::-1]
+
+    def decode(self, data: bytes) -> bytes:
+        return data[8:][::-1]
+
+
+def opened_at() -> float:
+    return time.time()
+
+
+def resource_age(opened: float = needs(opened_at)) -> float:
+    return opened
+
+
+@features.handler
+async def resource(ctx: Context) -> float:
+    return await ctx.run(resource_age)
+
+
+@coded.handler
+async def shout(ctx: Context, text: str) -> str:
+    return await ctx.run(lambda: text.upper())
+
+
+coded.schedule(shout, every="1000 h", input="secret")
+
+ALL = [*SERVICES, features, clock]
+app = Starlette(routes=[Mount("/main", asgi.app(ALL)), Mount("/coded", asgi.app([coded], codec=Salted()))])
+
+
+def run_function(port: int) -> None:
+    functions = {"/main": aws_lambda.handler(ALL), "/coded": aws_lambda.handler([coded], codec=Salted())}
+
+    class Runtime(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            event = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            body = json.dumps(functions[self.path](event, None)).encode()
+            self.send_response_only(200)
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    ThreadingHTTPServer.request_queue_size = 1_000
+    ThreadingHTTPServer(("127.0.0.1", port), Runtime).serve_forever()
+
+
+if __name__ == "__main__":
+    run_function(int(os.environ["FUNCTION_PORT"]))

@@ -1,0 +1,172 @@
+"""Runs the programming model against a real node, with the app under each ASGI server and behind a mock of Lambda.
+
+All requests are signed. A failing random program prints its seed; repeat it with ``HOLDFAST_SEED``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import grpc
+import pytest
+
+from examples.demo.processes import Process, free_ports
+from holdfast import Client, TerminalError
+from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
+from holdfast_proto import admin_pb2
+from tests.durations import short_and_long
+from tests.programs.interpreter import layers
+from tests.programs.model import ProgramGenerator, World
+from tests.programs.operators import read_all
+from tests.system.http_apps import services
+from tests.system.restate.test_official_sdks import AWS, asking, node, serving
+from tests.system.test_programs_on_three_nodes import KEYS, stored_counts
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+SECONDS_MAX = 100.0
+MODULE = services.__name__
+ARN = "arn:aws:lambda:eu-central-1:123456789012:function"
+COMMANDS = {
+    "uvicorn": f"uvicorn {MODULE}:app --no-access-log --host 127.0.0.1 --port {{}}",
+    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --bind 127.0.0.1:{{}}",
+    "gunicorn": f"gunicorn {MODULE}:app --preload -w 2 -k uvicorn_worker.UvicornWorker --bind 127.0.0.1:{{}}",
+    "lambda": MODULE,
+}
+
+
+@dataclass
+class Deployed:
+    transport: str
+    node_port: int
+    app_port: int
+
+    def register(self, mount: str) -> admin_pb2.RegisterDeploymentResponse:
+        request = admin_pb2.RegisterDeploymentRequest(
+            address=f"{ARN}:{mount}:1" if self.transport == "lambda" else f"http://127.0.0.1:{self.app_port}/{mount}",
+            http=admin_pb2.HttpEndpoint(http_1=self.transport in ("uvicorn", "gunicorn")),
+        )
+
+        def once() -> admin_pb2.RegisterDeploymentResponse | None:
+            try:
+                return admin.RegisterDeployment(request, timeout=SECONDS_MAX)
+            except grpc.RpcError as error:
+                print(error.details())
+                return None
+
+        with asking(self.node_port) as admin:
+            return eventually(once, "the app is registered")
+
+
+@pytest.fixture(
+    scope="module", params=[pytest.param("uvicorn", marks=pytest.mark.long), "hypercorn", "gunicorn", "lambda"]
+)
+def deployed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
+    transport, directory, port = request.param, tmp_path_factory.mktemp("http"), free_ports(1)
+    key = directory / "identity.pem"
+    key.write_bytes(make_key())
+    with ExitStack() as stack:
+        aws = {}
+        if transport == "lambda":
+            _, mock_port = stack.enter_context(serving("TypeScript, Lambda", directory, FUNCTION_PORT=str(port)))
+            aws = AWS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{mock_port}"}
+        _, ingress = stack.enter_context(node(directory, f"security.identity_key={key}", environment=aws))
+        environment = {
+            "HOLDFAST_IDENTITY_KEYS": public_key(key.read_bytes(), str(key)),
+            "ADMIN": f"127.0.0.1:{ingress.port + 1}",
+            "SECOND": "0.02",
+            "FUNCTION_PORT": str(port),
+            "XDG_RUNTIME_DIR": str(directory),  # for gunicorn's control socket
+        }
+        command = [sys.executable, "-m", *COMMANDS[transport].format(port).split()]
+        app = Process("app", command, directory / "app.log", environment)
+        app.start()
+        stack.callback(lambda: print(app.log.read_text(errors="replace")[-4_000:]))
+        stack.callback(app.stop if transport == "gunicorn" else app.kill)  # Only gunicorn can stop its workers.
+        found = Deployed(transport, ingress.port, port)
+        assert found.register("main").deployment.http.bidirectional == (transport == "hypercorn")
+        yield found
+
+
+@pytest.fixture
+async def client(deployed: Deployed) -> AsyncIterator[Client]:
+    async with Client(f"127.0.0.1:{deployed.node_port + 1}", timeout=SECONDS_MAX) as connected:
+        yield connected
+
+
+@short_and_long("count", 6, 100)
+async def test_random_programs_match_the_model(client: Client, count: int) -> None:
+    seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
+    print(f"HOLDFAST_SEED={seed}")
+    rng, before = Random(seed), await stored_counts(client)
+    generator, world = ProgramGenerator(rng, KEYS), World()
+    programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(count)]
+    expected = [world.outcome(0, key, program) for _, key, program in programs]
+
+    async def run(lazily: bool, key: str, program: Any) -> Any:
+        try:
+            return await client.call(layers[0].program(lazily, key), program)
+        except TerminalError as error:
+            return f"{error.code} {error}"
+
+    assert await asyncio.gather(*(run(*each) for each in programs)) == expected
+    async with asyncio.timeout(SECONDS_MAX):  # One-way calls may still be running.
+        while await stored_counts(client) != before + world.counts:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
+
+async def test_steps_under_a_limit_run_one_at_a_time_without_losing_an_attempt(
+    deployed: Deployed, client: Client, tmp_path: Path
+) -> None:
+    plain = await client.send(services.limited_in_thread, str(tmp_path))
+    results = await asyncio.gather(*(client.call(services.limited, str(tmp_path)) for _ in range(3)))
+    assert results == [[1, 2, 3, "retried"]] * 3
+    assert await plain.result() == 7
+    with asking(deployed.node_port) as admin:
+        found = admin.GetInvocation(admin_pb2.GetInvocationRequest(id=plain.id), timeout=SECONDS_MAX).invocation
+    assert dict(found.attributes) == {"kind": "plain"}
+    assert not found.last_failure
+
+
+async def test_a_step_gives_up_after_its_own_number_of_attempts(client: Client) -> None:
+    with pytest.raises(TerminalError, match="failed 3 times"):
+        await client.call(services.gives_up)
+
+
+async def test_schedules_in_code_run(client: Client) -> None:
+    async with asyncio.timeout(SECONDS_MAX):
+        while not await client.call(services.has_ticked["main"]):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+
+async def test_resources_stay_open_between_requests(deployed: Deployed, client: Client) -> None:
+    opened = {await client.call(services.resource) for _ in range(4)}
+    assert len(opened) <= (2 if deployed.transport == "gunicorn" else 1)
+
+
+async def test_output_larger_than_windows_and_lambda_responses_arrives(deployed: Deployed, client: Client) -> None:
+    handle = await client.send(services.chatty, 11)
+    assert len(await read_all(handle.stream())) == 11
+    if deployed.transport == "lambda":
+        with pytest.raises(TerminalError) as raised:
+            await client.call(services.large, 5_000_000)
+        assert raised.value.code == 413
+    else:
+        assert await client.call(services.large, 5_000_000) == 5_000_000
+
+
+async def test_a_codec_works_and_does_not_make_the_app_look_changed(deployed: Deployed) -> None:
+    first = await asyncio.to_thread(deployed.register, "coded")
+    again = await asyncio.to_thread(deployed.register, "coded")
+    assert again.deployment == first.deployment
+    async with Client(f"127.0.0.1:{deployed.node_port + 1}", timeout=SECONDS_MAX, codec=services.Salted()) as client:
+        assert await client.call(services.shout, "quiet") == "QUIET"

@@ -251,6 +251,8 @@ class SessionStream(Flow):
 
     def reset(self, code: int, message: str) -> None:
         """End the stream immediately, and notify the peer if it knows of the stream."""
+        if code == PROTOCOL_VIOLATION:
+            self._session.violations += 1
         if self._announced:
             self._session.put(self.id, _reset_frame(code, message))
         self.close()
@@ -322,6 +324,8 @@ class Session(Flow):
         """The name from the peer's Hello, for log messages."""
         self.ready = False
         """Whether the peer's Hello has arrived."""
+        self.violations = 0
+        """The number of streams that were reset because the peer broke the protocol. The owner may lower it."""
         self.peer_is_draining = False
         """Whether the peer has announced a drain, or acknowledged ours; see `send_drain`."""
         self.on_drain: Callable[[], None] | None = None

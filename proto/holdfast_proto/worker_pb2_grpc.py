@@ -57,7 +57,8 @@ class WorkersServicer(object):
 
     def Register(self, request, context):
         """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
-        FAILED_PRECONDITION and PERMISSION_DENIED are final; UNAVAILABLE may be retried.
+        FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
+        means that some node runs an earlier release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -36,7 +36,8 @@ class WorkersStub:
     def __new__(cls, channel: _aio.Channel) -> WorkersAsyncStub: ...
     Register: _grpc.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]
     """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
-    FAILED_PRECONDITION and PERMISSION_DENIED are final; UNAVAILABLE may be retried.
+    FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
+    means that some node runs an earlier release.
     """
     ListNodes: _grpc.UnaryUnaryMultiCallable[_worker_pb2.ListNodesRequest, _worker_pb2.ListNodesResponse]
     """Lists the nodes with which a worker needs a session. NOT_FOUND means that the worker must register again."""
@@ -58,7 +59,8 @@ class WorkersAsyncStub(WorkersStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Register: _aio.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]  # type: ignore[assignment]
     """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
-    FAILED_PRECONDITION and PERMISSION_DENIED are final; UNAVAILABLE may be retried.
+    FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
+    means that some node runs an earlier release.
     """
     ListNodes: _aio.UnaryUnaryMultiCallable[_worker_pb2.ListNodesRequest, _worker_pb2.ListNodesResponse]  # type: ignore[assignment]
     """Lists the nodes with which a worker needs a session. NOT_FOUND means that the worker must register again."""
@@ -83,7 +85,8 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.RegisterResponse, _abc.Awaitable[_worker_pb2.RegisterResponse]]:
         """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
-        FAILED_PRECONDITION and PERMISSION_DENIED are final; UNAVAILABLE may be retried.
+        FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
+        means that some node runs an earlier release.
         """
 
     @_abc_1.abstractmethod

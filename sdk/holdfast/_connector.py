@@ -125,33 +125,34 @@ class Connector(SessionHost):
         loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
         while node in self._membership.nodes and not self._stopping:
             started_at = loop.time()
-            reason = await self._try_routes(node)
-            if reason is not None and not self._stopping:
+            was_up, reason = await self._try_routes(node)
+            if was_up:
                 self._membership.poll_soon()
                 if loop.time() - started_at >= PROVEN_SECONDS:
                     back_off.reset()
                     has_warned = False
-                if not has_warned:
-                    logger.warning("the session with %s has ended: %s; reconnecting", one_line(node), one_line(reason))
-                    has_warned = True
+            if not has_warned and not self._stopping:
+                logger.warning("no session with %s: %s; reconnecting", one_line(node), one_line(reason))
+                has_warned = True
             await back_off.pause()
 
-    async def _try_routes(self, node: str) -> str | None:
-        """Run a session on the first route that works, and return why it has ended; return None if no route works."""
+    async def _try_routes(self, node: str) -> tuple[bool, str]:
+        """Run a session on the first route that works. Return whether there was one, and why it ended or failed."""
         useless: set[str] = set()
+        problem = ""
         for route in self._routes(node):
             if route.target in useless or self._stopping:
                 continue
             try:
                 async with self._connect(route.target, route.connect_seconds_max) as connection:
-                    return await self._run_call(connection, route, node)
+                    return True, await self._run_call(connection, route, node)
             except (OSError, CallFailed) as error:
-                logger.debug("no session with %s at %s: %r", node, route.target, error)
+                problem = f"{route.target}: {str(error) or 'no response'}"
                 is_other_node = isinstance(error, CallFailed) and error.code is Code.ABORTED
                 was_brief = isinstance(error, TimeoutError) and route.connect_seconds_max < CONNECT_SECONDS_MAX
                 if not (is_other_node or was_brief):
                     useless.add(route.target)
-        return None
+        return False, problem
 
     def _routes(self, node: str) -> Iterator[_Route]:
         nodes, seeds = self._membership.nodes, self._dialer.seeds

@@ -158,3 +158,12 @@ def test_overload_prints_the_completions_and_the_latency_of_another_service() ->
     values = {row["what"]: row["value"] for row in rows}
     assert values["sends refused with 429"] == 0
     assert min(values["sends accepted"], values["share of the peak"], values["p99 of another service"]) > 0
+
+
+def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
+    options = ["--rounds", "1", "--seconds", "0.3", "--in-flight", "16", "--workloads", "greet"]
+    command = [sys.executable, "benchmarks/workers.py", *options]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert "greet" in ended.stdout
+    assert "%" in ended.stdout

@@ -46,6 +46,12 @@ class Refused(AdminError):
     status = grpc.StatusCode.FAILED_PRECONDITION
 
 
+class NotUpgraded(AdminError):
+    """A node of the cluster runs an earlier release, which lacks the feature. The request may be repeated later."""
+
+    status = grpc.StatusCode.UNIMPLEMENTED
+
+
 class NoRoom(AdminError):
     """A queue or the disk is full."""
 

@@ -18,10 +18,10 @@ import grpc.aio
 
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.coordination.metadata import NodeState
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Refused
+from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Tokens
@@ -152,6 +152,8 @@ class WorkersServicer:
                 answer = await self.register_at_leader(serialized)
             else:
                 answer = await at_leader(router, CATALOG_PARTITION, REGISTER_WORKER, serialized)
+        except EarlierRelease as error:
+            await _abort(context, NotUpgraded.status, error.message)
         except AdminError as error:
             audit.record(caller, REGISTER_WORKER, audited, error.message)
             await _abort(context, error.status, error.message)

@@ -77,6 +77,8 @@ class Membership:
                         await self._follow(connection, target, failures.clear)
                 except (OSError, CallFailed) as error:
                     failures.append((target, error))
+                else:
+                    break
             self._report(failures)
             await self._back_off.pause()
 

@@ -23,6 +23,7 @@ READ_ONLY = {
     *(("services", name) for name in ("list", "describe", "openapi")),
     ("sources", "list"),
     ("state", "get"),
+    ("workers", "list"),
 }
 LONG_RUNNING = {("dev",), ("server",), ("simulate",), ("cluster", "up"), ("kafka",), ("outbox",)}
 """Processes that run until they are stopped."""

@@ -4,7 +4,7 @@ import pytest
 
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
-from holdfast_proto.session import Limits, Session
+from holdfast_proto.session import PROTOCOL_VIOLATION, Limits, Session
 from tests.waiting import until
 
 
@@ -53,6 +53,20 @@ async def test_a_silent_worker_is_avoided_and_then_loses_its_session(pool, monke
     await until(lambda: (healthy.receive(b""), stuck.failure)[1])
     assert pool.sessions == [healthy]
     assert not any(user.failure for user in users)
+
+
+async def test_a_worker_whose_frames_are_refused_does_not_attract_the_attempts(pool):
+    broken, _ = connect(pool, "broken")
+    connect(pool, "healthy")
+    failed = 0
+    for _ in range(100):
+        stream = opened(pool).stream
+        if stream.session is broken.mux:
+            failed += 1
+            stream.reset(PROTOCOL_VIOLATION, "the endpoint sent a malformed frame")
+        else:
+            stream.close()
+    assert failed == 1
 
 
 async def test_attempts_wait_in_order_while_the_workers_are_full(pool):

@@ -25,7 +25,7 @@ from holdfast_cluster.admin.commands import ask
 from holdfast_cluster.admin.invocations.listing import count_pinned
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused, Unavailable
+from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, NotUpgraded, Refused, Unavailable
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.catalog.catalog import RegisteredService, Settings
 from holdfast_partition_processor.catalog.handler_options import (
@@ -145,7 +145,7 @@ class DeploymentAdmin:
         return Registration(planned.outcome, applied, planned.notes)
 
     async def register_version(self, version: str, manifest: Manifest) -> Registration:
-        """Register a version of workers, unless it is known. Raises Refused, NoRoom, Unavailable."""
+        """Register a version of workers, unless it is known. Raises Refused, NotUpgraded, NoRoom, Unavailable."""
         async with self._lock:
             catalog = self._host.catalog
             if catalog.by_address(address_of_version(version)) is None and self._was_removed(version):
@@ -163,7 +163,7 @@ class DeploymentAdmin:
                 reply = await self._change(lambda request: RegisterDeployment(planned.deployment, request))
             except Refused as error:
                 if isinstance(error.__cause__, UpgradeIncomplete):
-                    raise Unavailable(error.message) from error  # The worker waits for the upgrade.
+                    raise NotUpgraded(error.message) from error  # The worker waits for the upgrade.
                 raise
             if reply.outcome is Outcome.CONFLICT:
                 raise Unavailable(f"version {version!r} was registered as {reply.detail} meanwhile")

@@ -112,6 +112,7 @@ class WorkerSession:
             self.end(f"it was silent for {LOST_TICKS * HEARTBEAT_SECONDS:g} s", logging.WARNING)
             return
         if self._ticks % HEARTBEAT_TICKS == 0:
+            self.mux.violations //= 2
             self._heartbeat_due = True
             self._wake()
         self._timer = self._loop.call_later(HEARTBEAT_SECONDS, self._tick)
@@ -253,7 +254,11 @@ class WorkerPool:
             self._admitting = False
 
     def _choose(self) -> WorkerSession | None:
-        """Return the responsive worker with the fewest attempts, or None if no worker can take another."""
+        """Return the responsive worker with the fewest attempts, or None if no worker can take another.
+
+        Recent protocol violations count as attempts. Otherwise a worker that fails each attempt at once would always be
+        the least busy, and would use up the retries of invocations that the others can run.
+        """
         sessions = self._accepting
         if len(sessions) == 1 and sessions[0].mux.has_room:
             return sessions[0]
@@ -262,7 +267,7 @@ class WorkerPool:
         for number in range(len(sessions)):
             session = sessions[(self._round_robin + number) % len(sessions)]
             if session.mux.has_room:
-                load = (session.is_stalled, len(session.mux.streams))
+                load = (session.is_stalled, len(session.mux.streams) + session.mux.violations)
                 if best is None or load < lowest:
                     best, lowest = session, load
             elif session.mux.exhausted and not session.mux.streams:

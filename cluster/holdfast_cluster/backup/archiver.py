@@ -41,7 +41,7 @@ RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.25, 5.0
 SNAPSHOT_RETRY_SECONDS_MAX = 60.0
 """Each attempt copies the tables, so snapshots are retried less often than chunks."""
 CHECK_SECONDS = 60.0
-"""Interval at which the newest snapshot is looked up, to notice a store that was emptied or replaced."""
+"""Interval at which the newest snapshot is looked up, to notice an emptied store. A flush looks it up too."""
 RETENTION_SECONDS = 3_600.0
 """Interval at which expired objects are deleted, in addition to after each snapshot."""
 SNAPSHOT_LOG_BYTES_MIN = 8 * 1024 * 1024
@@ -139,6 +139,10 @@ class Archiver:
             if (error := await confirmed) is not None:
                 raise error
             self._flushes = dict([*self._flushes.items(), (flush_id, self._replica.delivered)][-FLUSHES_MAX:])
+            self._check_due = 0.0
+        self._upload_now.set()
+        while not self._check_due:
+            await self._changed.wait()
         await self._wait_for_index(self._flushes[flush_id])
         while not self.restorable_from_ms:
             await self._changed.wait()
@@ -183,7 +187,9 @@ class Archiver:
                     await self._upload_now.wait()
         self._upload_now.clear()
         try:
-            if self._group is None or not await self._is_intact(self._group):
+            if self._group is not None and asyncio.get_running_loop().time() >= self._check_due:
+                await self._check_snapshot(self._group)
+            if self._group is None:
                 await self._find_end()
             assert self._group is not None
             self.note_commits()
@@ -195,13 +201,12 @@ class Archiver:
             self._group = None
             raise
 
-    async def _is_intact(self, group: GroupArchive) -> bool:
-        """Return False if a periodic check finds that the newest snapshot has vanished."""
-        now = asyncio.get_running_loop().time()
-        if now < self._check_due or not self.snapshots:
-            return True
-        self._check_due, newest = now + CHECK_SECONDS, self.snapshots[-1]
-        return newest in await self._shared.threads.run(group.snapshots)
+    async def _check_snapshot(self, group: GroupArchive) -> None:
+        """Forget the archive's end if its newest snapshot has vanished."""
+        if self.snapshots and self.snapshots[-1] not in await self._shared.threads.run(group.snapshots):
+            self._group = None
+        self._check_due = asyncio.get_running_loop().time() + CHECK_SECONDS
+        self._notify()
 
     async def _find_end(self) -> None:
         """Read where the archive ends, and which snapshots it has."""
@@ -220,6 +225,7 @@ class Archiver:
                 self.archived_index = self._gapless_after = 0
         self.snapshots, self._newest, self._group = snapshots, newest, group
         self._bytes_since_snapshot = sum(size for _, size in chunks)
+        self._check_due = asyncio.get_running_loop().time() + CHECK_SECONDS
         self._notify()
 
     async def _adopt(self, group: GroupArchive, first: int) -> None:
@@ -297,7 +303,8 @@ class Archiver:
         elif group is not None and now >= self._retention_due:
             if not await shared.threads.run(delete_expired, group, shared.clock_ms() - shared.config.retention_ms):
                 remaining = await shared.threads.run(group.snapshots)
-                self.snapshots = [id for id in self.snapshots if id in remaining]
+                # The newest snapshot never expires. If it is gone, `_check_snapshot` must find that out.
+                self.snapshots = [id for id in self.snapshots[:-1] if id in remaining] + self.snapshots[-1:]
                 self._retention_due = now + RETENTION_SECONDS
         else:
             with suppress(TimeoutError):
@@ -321,8 +328,15 @@ class Archiver:
         await self._wait_for_index(uploaded.required_index)
         is_later = self._newest is not None and self.snapshots[-1:] and self.snapshots[-1] < id
         start = self._newest.chunk_first if self._newest is not None and is_later else 1
+        chunk_first = await run(_chunk_with, group, id.applied_index + 1, start)
+        if chunk_first is None:
+            self._check_due = 0.0
+            raise BackupError(
+                f"{group.archive.url} has lost its log at entry {id.applied_index + 1}; if this persists, set "
+                "backup.url to a new location"
+            )
         snapshot = Snapshot(
-            await run(_chunk_with, group, id.applied_index + 1, start),
+            chunk_first,
             uploaded.required_index,
             uploaded.parts,
             uploaded.stored_bytes,
@@ -339,6 +353,6 @@ def _archived(entry: Entry) -> ArchivedEntry:
     return ArchivedEntry(entry.term, entry.kind, entry.payload)
 
 
-def _chunk_with(group: GroupArchive, index: int, start: int) -> int:
-    """Return the first index of the last chunk that starts from ``start`` to ``index``; ``start`` if there is none."""
-    return max(takewhile(lambda first: first <= index, (first for first, _ in group.chunks(start))), default=start)
+def _chunk_with(group: GroupArchive, index: int, start: int) -> int | None:
+    """Return the first index of the last chunk that starts from ``start`` to ``index``, if there is one."""
+    return max(takewhile(lambda first: first <= index, (first for first, _ in group.chunks(start))), default=None)

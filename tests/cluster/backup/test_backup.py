@@ -211,6 +211,15 @@ async def test_a_full_disk_releases_the_entries_that_wait_for_the_store(site, mo
                 await write(node, "third")
 
 
+async def test_a_flush_notices_an_emptied_store_and_fills_it_again(site):
+    async with site.node() as node:
+        await write(node, "first")
+        await flush(node)
+        (site.directory / "backups").rename(site.directory / "deleted")
+        await flush(node)
+    assert await site.restored() == {"first"}
+
+
 async def test_a_hung_store_delays_neither_writes_nor_the_stop(site, monkeypatch):
     hanging, released = threading.Event(), threading.Event()
 

@@ -77,7 +77,7 @@ class ScannedRecord(Record, frozen=True, gc=False):
 
 
 class PeerNote(msgspec.Struct, array_like=True):
-    """What this node remembers about another member of a group: its disk, its last start and its promises."""
+    """This node's record of another member of a group: its disk, its last start and its promises."""
 
     node: str
     incarnation: bytes

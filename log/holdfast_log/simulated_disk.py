@@ -1,6 +1,6 @@
 """An in-memory counterpart of `FileDisk` that loses whatever a real disk may lose, and supports injected errors.
 
-Each file has its durable content (the *platter*) and the writes that await `fdatasync`. Creations, renames and removals
+Each file has its durable content and the writes that await `fdatasync`. Creations, renames and removals
 await `sync_directory`. `crash` loses everything unsynced, except for what the caller chooses to retain.
 """
 
@@ -15,7 +15,7 @@ SECTOR_BYTES = 512
 
 Write = tuple[int, bytes]
 Survival = Callable[[list[Write]], list[Write]]
-"""Given a file's unsynced writes, returns those that are on the platter after a crash."""
+"""Given a file's unsynced writes, returns those that survive a crash."""
 
 
 class Chance(Protocol):
@@ -64,8 +64,8 @@ def keep_some_sectors(chance: Chance) -> Survival:
 
 class _File:
     def __init__(self) -> None:
-        self.platter = bytearray()
-        self.view = bytearray()  # the content that a read returns: the platter plus unsynced writes
+        self.durable_content = bytearray()
+        self.view = bytearray()  # the content that a read returns: the durable content plus unsynced writes
         self.unsynced: list[Write] = []
 
     def note(self, offset: int, data: bytes) -> None:
@@ -123,9 +123,9 @@ class SimulatedDisk:
         """Simulate a power failure: release locks and handles, and lose the unsynced writes that ``survive`` omits."""
         for file in {id(file): file for file in [*self._names.values(), *self._synced_names.values()]}.values():
             for offset, data in survive(file.unsynced):
-                _put(file.platter, offset, data)
+                _put(file.durable_content, offset, data)
             file.unsynced = []
-            file.view = bytearray(file.platter)
+            file.view = bytearray(file.durable_content)
         if keep_names:
             self._synced_names = dict(self._names)
         self._names = dict(self._synced_names)
@@ -135,15 +135,15 @@ class SimulatedDisk:
 
     def flip(self, path: str, offset: int, bit: int = 0) -> None:
         """Damage one bit of a file."""
-        for content in (self._names[path].platter, self._names[path].view):
+        for content in (self._names[path].durable_content, self._names[path].view):
             content[offset] ^= 1 << bit
 
     def content(self, path: str) -> bytes:
         return bytes(self._names[path].view)
 
-    def platter(self, path: str) -> bytes:
+    def durable_content(self, path: str) -> bytes:
         """Return the content that the file would have if the power failed now and no unsynced write survived."""
-        return bytes(self._names[path].platter)
+        return bytes(self._names[path].durable_content)
 
     def paths(self) -> list[str]:
         return sorted(self._names)
@@ -228,7 +228,7 @@ class SimulatedDisk:
             file.unsynced = []  # like Linux: the error is reported once, then the unwritten pages count as clean
             raise
         for offset, data in file.unsynced:
-            _put(file.platter, offset, data)
+            _put(file.durable_content, offset, data)
         file.unsynced = []
 
     def write_synced(self, handle: int, buffers: Sequence[bytes], offset: int) -> None:

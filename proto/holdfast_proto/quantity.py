@@ -56,7 +56,7 @@ def parse_duration(text: str) -> int:
         total = _clock_ms(text) if ":" in text else _sum_of_parts(text, _MS)
     if total is None:
         raise BadQuantity(
-            f"{text[:80]!r} is not a duration, as in 500ms, 60s, 15m, 1h 30m, 7d or PT1M30S{_about_comma(text)}"
+            f"{text[:80]!r} is not a duration, as in 500ms, 60s, 15m, 1h 30m, 7d or PT1M30S{_comma_advice(text)}"
         )
     if total > DURATION_MS_MAX:
         raise BadQuantity(f"{text[:80]!r} is longer than a hundred years")
@@ -68,7 +68,7 @@ def parse_size(text: str) -> int:
     _check_length(text, "size")
     total = _sum_of_parts(text, _BYTES)
     if total is None:
-        raise BadQuantity(f"{text[:80]!r} is not a size, as in 512B, 64KiB, 32MiB, 2GiB or 1GB{_about_comma(text)}")
+        raise BadQuantity(f"{text[:80]!r} is not a size, as in 512B, 64KiB, 32MiB, 2GiB or 1GB{_comma_advice(text)}")
     if total > SIZE_BYTES_MAX or total != int(total):
         raise BadQuantity(f"{text[:80]!r} is not a whole number of bytes below 1 PiB")
     return int(total)
@@ -81,7 +81,7 @@ def _check_length(text: str, kind: str) -> None:
         )
 
 
-def _about_comma(text: str) -> str:
+def _comma_advice(text: str) -> str:
     return "; use a point for fractions, and no thousands separator" if re.search(r"\d,\d", text) else ""
 
 

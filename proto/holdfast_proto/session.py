@@ -486,7 +486,7 @@ class Session(Flow):
         hello = flush.hello
         if hello.session_version != SESSION_VERSION:
             raise SessionViolation(
-                f"it speaks session version {hello.session_version}, {self.name} speaks {SESSION_VERSION}"
+                f"it uses session version {hello.session_version}, {self.name} uses {SESSION_VERSION}"
             )
         if not (hello.stream_credit_bytes and hello.session_credit_bytes):
             raise SessionViolation("the hello gives no credit (stream_credit_bytes, session_credit_bytes: at least 1)")

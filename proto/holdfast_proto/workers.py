@@ -1,4 +1,4 @@
-"""What workers and nodes share besides worker.proto: the rules for versions, and the metadata of a session's call."""
+"""Definitions that workers and nodes share besides worker.proto: version rules and the metadata of a session."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ class _Replay:
                 raise CodecFailed(_NO_CODEC)
             self._attempt = attempt = Attempt(self._definition, opening, self, environment)
             attempt.receive(MessageType.START, start.SerializeToString())
-            if dropped := next(filter(_lacks_its_value, entries), None):
+            if dropped := next(filter(_value_was_dropped, entries), None):
                 what = f"entry {dropped.index} read a large state value, which is not retained after completion"
                 self._finish("failed", f"{what}: replay an invocation that is still running")
                 return
@@ -268,7 +268,7 @@ class _Replay:
         return self._journal.lines
 
 
-def _lacks_its_value(entry: admin_pb2.JournalEntry) -> bool:
+def _value_was_dropped(entry: admin_pb2.JournalEntry) -> bool:
     if entry.type == MessageType.GET_EAGER_STATE:
         return protocol_pb2.GetEagerStateCommandMessage.FromString(entry.raw).dropped_bytes > 0
     return entry.type == _READ and protocol_pb2.Notification.FromString(entry.raw).dropped_bytes > 0

@@ -15,7 +15,7 @@ When = Duration | datetime
 """A delay, or a point in time as a timezone-aware datetime."""
 
 
-SECONDS_END = 1e12
+DURATION_SECONDS_LIMIT = 1e12
 """The exclusive upper bound of a duration, about thirty thousand years. A longer one is a mistake."""
 
 
@@ -31,8 +31,8 @@ def to_ms(duration: Duration, what: str = "duration") -> int:
     Raises ValueError if it is out of range, and TypeError if it is not a duration.
     """
     seconds = _seconds(duration, what)
-    if not 0 <= seconds < SECONDS_END:  # also refuses nan
-        raise ValueError(f"{what} must be from 0 to {SECONDS_END:,.0f} seconds, not {duration!r}")
+    if not 0 <= seconds < DURATION_SECONDS_LIMIT:  # also refuses nan
+        raise ValueError(f"{what} must be from 0 to {DURATION_SECONDS_LIMIT:,.0f} seconds, not {duration!r}")
     milliseconds = int(seconds * 1000)
     return milliseconds + (milliseconds < seconds * 1000 - 1e-6)
 
@@ -60,7 +60,7 @@ def _seconds(duration: Duration, what: str) -> float:
             return parse_duration(duration) / 1000
     if duration is not True:  # False is allowed, as in `delay=is_early and 5`.
         try:
-            return float(duration) if duration < SECONDS_END else math.inf  # This also accepts Decimal.
+            return float(duration) if duration < DURATION_SECONDS_LIMIT else math.inf  # This also accepts Decimal.
         except TypeError:
             pass  # The value can't be compared with a number, as with numpy's timedelta64.
     advice = ", not a point in time" if isinstance(duration, date) else ""

@@ -33,7 +33,7 @@ from holdfast.errors import InvalidValue
 T = TypeVar("T")
 _Defaults = dict[type, tuple[dict[str, Any], set[str]]]
 """For each class: the defaults of its fields, and the fields that may contain further dataclasses."""
-EXACT_END = 2.0**53
+EXACT_FLOAT_LIMIT = 2.0**53
 """The first magnitude at which a float cannot represent every integer exactly."""
 TOO_DEEP = "the JSON is nested too deeply"
 _UNPAIRED_SURROGATE = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC-F])")
@@ -308,7 +308,9 @@ def _whole_or_as_written(number: str) -> int | msgspec.Raw:
     their digits.
     """
     value = float(number)
-    is_whole = value.is_integer() and abs(value) < EXACT_END and len(number) < 20 and Decimal(number) == int(value)
+    is_whole = (
+        value.is_integer() and abs(value) < EXACT_FLOAT_LIMIT and len(number) < 20 and Decimal(number) == int(value)
+    )
     return int(value) if is_whole else msgspec.Raw(number.encode())
 
 

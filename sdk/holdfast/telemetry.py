@@ -1,4 +1,4 @@
-"""For programs that trace with OpenTelemetry.
+"""Support for programs that trace with OpenTelemetry.
 
 Invocations, steps and calls made in steps get their spans automatically, see `docs/tracing.md`. Spans that a *handler*
 creates around its operations would be duplicated on each replay; wrap the processor that exports them::

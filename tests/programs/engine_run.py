@@ -23,8 +23,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from tests.programs.interpreter import LIVES, SERVICES, double, later_services, layers, live
-from tests.programs.model import ProgramGenerator, World, lives
+from tests.programs.interpreter import INCARNATIONS, SERVICES, double, later_services, layers, live
+from tests.programs.model import ProgramGenerator, World, expected_incarnation_results
 from tests.programs.operators import operator, read_all
 
 PROGRAMS = 100
@@ -103,7 +103,9 @@ async def run_seed(seed: int) -> None:
         for program, result, wanted in zip(programs, results, expected, strict=True):
             assert result == wanted, f"{program} gave {result} instead of {wanted}"
         for number, reader in enumerate(readers):
-            assert reader.result() == lives(number)[1], "a live reader receives every item exactly once"
+            assert reader.result() == expected_incarnation_results(number)[1], (
+                "a live reader receives every item exactly once"
+            )
         if doomed:
             operators.kill_all()
             await engine.advance(LONG_AFTER)
@@ -115,8 +117,8 @@ async def run_seed(seed: int) -> None:
 
 
 async def follow(engine: Engine, n: int) -> list[Any]:
-    handle = await engine.send(live, n, LIVES)
-    for value in range(LIVES):
+    handle = await engine.send(live, n, INCARNATIONS)
+    for value in range(INCARNATIONS):
         await engine.signal(handle.id, "more", value)
     return await read_all(handle.stream())
 

@@ -39,7 +39,7 @@ LAYERS = 3
 VERSION: ContextVar[int] = ContextVar("version")
 """The version of the running code; see `change`."""
 COUNT = "count"
-LIVES = 3
+INCARNATIONS = 3
 NEVER_SECONDS = 1e9
 """A timeout, in seconds, that never expires."""
 YEAR = 365 * 86_400.0
@@ -269,20 +269,20 @@ async def send_signals(ctx: Context, id: str, name: str, values: list[int]) -> N
 
 
 @friends.handler
-async def live(ctx: Context, n: int, lives: int, total: int = 0) -> int:
-    """In each of ``lives`` incarnations, receive a signal and emit items, directly and from a step that retries."""
-    await ctx.emit([lives, "begins"])
-    total += await ctx.run(emits, str(ctx.uuid()), n, lives) + await ctx.signal("more", int)
-    await ctx.emit([lives, total])
-    if lives > 1:
-        await ctx.checkpoint(n, lives - 1, total)
+async def live(ctx: Context, n: int, incarnations: int, total: int = 0) -> int:
+    """In each incarnation, receive a signal and emit items, directly and from a step that retries."""
+    await ctx.emit([incarnations, "begins"])
+    total += await ctx.run(emits, str(ctx.uuid()), n, incarnations) + await ctx.signal("more", int)
+    await ctx.emit([incarnations, total])
+    if incarnations > 1:
+        await ctx.checkpoint(n, incarnations - 1, total)
     return total
 
 
-async def emits(name: str, n: int, lives: int) -> int:
+async def emits(name: str, n: int, incarnations: int) -> int:
     tries[name] += 1
     for number in range(n % 4):
-        await emit([lives, number])
+        await emit([incarnations, number])
         if tries[name] <= n % 3:
             raise ConnectionError(f"try {tries[name]}")
     return n
@@ -290,8 +290,8 @@ async def emits(name: str, n: int, lives: int) -> int:
 
 async def live_thrice(ctx: ObjectContext, layer: int, n: int) -> list[Any]:
     """Run `live`, and return its result and all its items."""
-    id = await ctx.send(live, n, LIVES).invocation_id
-    for value in range(LIVES):
+    id = await ctx.send(live, n, INCARNATIONS).invocation_id
+    for value in range(INCARNATIONS):
         ctx.send_signal(id, "more", value)
     return [await attempt(ctx.attach(id, int)), await ctx.run(read, id)]
 

@@ -6,7 +6,7 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from tests.programs.interpreter import CALLS, COMBINATORS, LAYERS, LEAVES, LIVES, REPEATABLE, Command, Program
+from tests.programs.interpreter import CALLS, COMBINATORS, INCARNATIONS, LAYERS, LEAVES, REPEATABLE, Command, Program
 from tests.programs.trees import draw
 
 LENGTH_MAX = 5
@@ -66,7 +66,7 @@ class World:
             case ["signals" | "client_signals", _, values]:
                 return values
             case ["live_thrice", n]:
-                return lives(n)
+                return expected_incarnation_results(n)
             case ["state_ttl", n]:
                 return {"long": n}
             case ["workflow", n]:
@@ -112,9 +112,9 @@ def answer(n: int) -> Any:
     return n if n % 3 else f"403 no {n}"
 
 
-def lives(n: int) -> list[Any]:
+def expected_incarnation_results(n: int) -> list[Any]:
     total, emitted = 0, list[Any]()
-    for taken, left in enumerate(range(LIVES, 0, -1)):
+    for taken, left in enumerate(range(INCARNATIONS, 0, -1)):
         total += n + taken
         emitted += [[left, "begins"], *([left, number] for number in range(n % 4)), [left, total]]
     return [total, emitted]

@@ -134,9 +134,9 @@ class Pair:
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:
-    made = Pair(Limits(stream_credit_bytes=16 * 1024, session_credit_bytes=64 * 1024))
-    yield made
-    made.threads.close()
+    pair = Pair(Limits(stream_credit_bytes=16 * 1024, session_credit_bytes=64 * 1024))
+    yield pair
+    pair.threads.close()
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ BAD_STREAMS: dict[str, tuple[bytes, int, str]] = {
     "frame over the limit": (struct.pack(">HHI", M.OPEN, 0, FRAME_BYTES_MAX + 1), 400, str(FRAME_BYTES_MAX)),
     "open that does not decode": (broken(M.OPEN), 400, "DecodeError"),
     "unknown handler": (opening("gone"), 404, "does not serve greeter/gone"),
-    "other protocol version": (opening(version=99), 415, "protocol version 99, this SDK speaks 6"),
+    "other protocol version": (opening(version=99), 415, "protocol version 99, this SDK supports 6"),
     "opened twice": (opening() + opening(), 400, "stream 2 opened after stream 2"),
     "no start": (opening() + entry(), 400, "0x0400 instead of the start message"),
     "start that does not decode": (opening() + broken(M.START), 400, "DecodeError"),
@@ -79,9 +79,9 @@ BAD_STREAMS: dict[str, tuple[bytes, int, str]] = {
 
 @pytest.fixture
 def threads() -> Iterator[list[WorkerThreads]]:
-    made: list[WorkerThreads] = []
-    yield made
-    for each in made:
+    threads: list[WorkerThreads] = []
+    yield threads
+    for each in threads:
         each.close()
 
 

@@ -217,9 +217,9 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.calls",
         (
             (
-                "if update is not None and _is_sent_again(update, command):",
+                "if update is not None and _is_duplicate_request(update, command):",
                 "if update is not None and update.row.status is not Status.COMPLETED"
-                " and _is_sent_again(update, command):",
+                " and _is_duplicate_request(update, command):",
             ),
             ("retention.is_expired(update.row, context.now_ms):", "update.row.status is Status.COMPLETED:"),
         ),

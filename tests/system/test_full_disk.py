@@ -28,11 +28,11 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         needs_privileges("mounting a small tmpfs needs root")
     mount = tmp_path / "disk"
     mount.mkdir()
-    made = subprocess.run(
+    small_disk = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", str(mount)], capture_output=True, check=False
     )
-    if made.returncode != 0:
-        needs_privileges(f"a tmpfs can't be mounted here: {made.stderr.decode()}")
+    if small_disk.returncode != 0:
+        needs_privileges(f"a tmpfs can't be mounted here: {small_disk.stderr.decode()}")
     try:
         yield mount
     finally:

@@ -22,10 +22,10 @@ pytestmark = pytest.mark.slow
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """One node and one app for all of this module."""
     directory = tmp_path_factory.mktemp("model")
-    with create(directory) as made:
-        made.start_node()
-        made.start_endpoint("tests.system.model", MARKS=str(directory))
-        yield made
+    with create(directory) as site:
+        site.start_node()
+        site.start_endpoint("tests.system.model", MARKS=str(directory))
+        yield site
 
 
 @pytest.fixture(params=["", "_replayed"], ids=["live", "replayed"])

@@ -36,9 +36,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture(scope="module")
 def endpoint(site: Site) -> Iterator[ScriptedEndpoint]:
-    with scripted_endpoint(manifest()) as made:
-        made.register(site)
-        yield made
+    with scripted_endpoint(manifest()) as endpoint:
+        endpoint.register(site)
+        yield endpoint
 
 
 def assert_other_calls_succeed(site: Site) -> None:

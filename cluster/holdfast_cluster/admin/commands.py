@@ -8,7 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from holdfast_cluster.routing.admin_error import InvalidRequest, LeaderGone, NoRoom, Refused, Unavailable
+from holdfast_cluster.routing.admin_error import (
+    InvalidRequest,
+    NotPartitionLeader,
+    Refused,
+    ResourceExhausted,
+    Unavailable,
+)
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
@@ -19,18 +25,18 @@ REPLY_SECONDS_MAX = 10.0
 """Longest wait for a reply. After that, an error is more useful to the operator than further waiting."""
 
 
-async def ask(
+async def submit_command(
     processor: PartitionProcessor, command_of: Callable[[int], Command], *, seconds_max: float = REPLY_SECONDS_MAX
 ) -> Reply:
     """Submit ``command_of(request number)`` and return its reply.
 
-    Raises LeaderGone if this node is not the leader or loses leadership, Unavailable after a timeout, NoRoom if a queue
-    or the disk is full, and InvalidRequest if the command is too large.
+    Raises NotPartitionLeader if this node is not the leader or loses leadership, Unavailable after a timeout,
+    ResourceExhausted if a queue or the disk is full, and InvalidRequest if the command is too large.
     """
-    return (await ask_each(processor, [command_of], seconds_max=seconds_max))[0]
+    return (await submit_commands(processor, [command_of], seconds_max=seconds_max))[0]
 
 
-async def ask_each(
+async def submit_commands(
     processor: PartitionProcessor,
     commands_of: Sequence[Callable[[int], Command]],
     *,
@@ -51,11 +57,11 @@ async def ask_each(
             f"partition {processor.partition} did not apply the command within {seconds_max:g} s; it may still do so"
         ) from None
     except (LogFull, Overloaded) as error:
-        raise NoRoom(str(error)) from error
+        raise ResourceExhausted(str(error)) from error
     except PayloadTooLarge as error:
         raise InvalidRequest(str(error)) from error
     except NotLeader as error:
-        raise LeaderGone(error) from error
+        raise NotPartitionLeader(error) from error
     except UpgradeIncomplete as error:
         raise Refused(str(error)) from error
     except LogError as error:

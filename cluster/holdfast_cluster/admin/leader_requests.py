@@ -23,7 +23,13 @@ SECONDS_MAX = 30.0
 _STATUSES: dict[int, grpc.StatusCode] = {status.value[0]: status for status in grpc.StatusCode}
 _ERRORS: dict[grpc.StatusCode, type[AdminError]] = {
     kind.status: kind
-    for kind in (admin_error.InvalidRequest, admin_error.NotFound, admin_error.Refused, admin_error.NoRoom, Unavailable)
+    for kind in (
+        admin_error.InvalidRequest,
+        admin_error.NotFound,
+        admin_error.Refused,
+        admin_error.ResourceExhausted,
+        Unavailable,
+    )
 }
 
 UNKNOWN_METHOD = "this release does not know the method"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit, check_pattern, format_rate
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -36,7 +36,7 @@ async def set_limit(
         if rule is None and given.pattern not in rules():
             raise NotFound(f"there is no rule for {given.pattern!r}")
         return pb.SetLimitResponse(rule=None if rule is None else rule_message(given.pattern, rule, 0))
-    reply = await ask(partition, lambda number: SetLimitRule(given.pattern, rule, number, expected))
+    reply = await submit_command(partition, lambda number: SetLimitRule(given.pattern, rule, number, expected))
     version = int(reply.detail or 0)
     if reply.outcome is Outcome.CONFLICT:
         found = f"has version {version}" if version else "does not exist"

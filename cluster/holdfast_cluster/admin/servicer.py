@@ -54,12 +54,12 @@ from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_e
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
-    no_invocation,
     restart,
     resume,
     steer,
     steer_batch,
     steer_many,
+    unknown_invocation,
 )
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
@@ -116,32 +116,32 @@ def _catalog(_: AdminServicer, request: Message) -> int:
     return CATALOG_PARTITION
 
 
-def _of_invocation(self: AdminServicer, request: pb.InvocationRequest) -> int:
+def _partition_of_invocation(self: AdminServicer, request: pb.InvocationRequest) -> int:
     return self._node.router.partition_of(_decode_id(request.id))
 
 
-def _of_key(self: AdminServicer, request: pb.EditStateRequest) -> int:
+def _partition_of_key(self: AdminServicer, request: pb.EditStateRequest) -> int:
     return self._state.partition_of(request.service, request.key)
 
 
-def _of_schedule(
+def _partition_of_schedule(
     self: AdminServicer, request: pb.ScheduleRequest | pb.GetScheduleRequest | pb.RunScheduleRequest
 ) -> int:
     return self._schedules.partition_of(request.name)
 
 
-def _of_partition(
+def _named_partition(
     self: AdminServicer,
     request: pb.PartitionRequest | pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.VerifyPartitionRequest,
 ) -> int:
     return self.cluster.check_partition(request.partition)
 
 
-def _of_invocation_page(self: AdminServicer, request: pb.ListInvocationsRequest) -> int:
+def _partition_of_invocation_page(self: AdminServicer, request: pb.ListInvocationsRequest) -> int:
     return first_partition(request, self._node.router.partitions)
 
 
-def _of_state_page(self: AdminServicer, request: pb.ListStateRequest) -> int:
+def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) -> int:
     return self._state.first_partition(request)
 
 
@@ -289,12 +289,12 @@ class AdminServicer:
 
     # ------------------------------------------------------------ invocations
 
-    @operation(READ, leader_of=_of_invocation_page)
+    @operation(READ, leader_of=_partition_of_invocation_page)
     async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
         partitions = await self._confirmed_partitions()
         return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
-    @operation(READ, leader_of=_of_invocation)
+    @operation(READ, leader_of=_partition_of_invocation)
     async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -308,7 +308,7 @@ class AdminServicer:
             view, lambda: invocation_detail(view, partition.partition, row, request, reported, attempt)
         )
 
-    @operation(READ, leader_of=_of_invocation)
+    @operation(READ, leader_of=_partition_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -320,40 +320,42 @@ class AdminServicer:
         page.ended = row.status is Status.COMPLETED and is_exhausted
         return page
 
-    @operation(READ, leader_of=_of_invocation, local_fallback=True, rest="GET /invocations/{invocation=id}/why")
+    @operation(
+        READ, leader_of=_partition_of_invocation, local_fallback=True, rest="GET /invocations/{invocation=id}/why"
+    )
     async def ExplainInvocation(self, request: pb.InvocationRequest) -> pb.Explanation:
         """Explain what an invocation waits for, and what would unblock it."""
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("CancelInvocation", request)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def KillInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("KillInvocation", request)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def PurgeInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeInvocation", request)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def PurgeJournalOfInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeJournalOfInvocation", request)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def PauseInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PauseInvocation", request)
 
-    @operation(OPERATE, leader_of=_of_invocation)
+    @operation(OPERATE, leader_of=_partition_of_invocation)
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return await resume(partition, self._node.catalog, row, request)
 
-    @operation(OPERATE, leader_of=_of_invocation, idempotent=False)
+    @operation(OPERATE, leader_of=_partition_of_invocation, idempotent=False)
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -384,13 +386,13 @@ class AdminServicer:
 
     # ------------------------------------------------------------ state
 
-    @operation(READ, leader_of=_of_state_page)
+    @operation(READ, leader_of=_partition_of_state_page)
     async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
         _check_filter(request, "key")
         partitions = await self._confirmed_partitions()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
 
-    @operation(ADMINISTER, leader_of=_of_key)
+    @operation(ADMINISTER, leader_of=_partition_of_key)
     async def EditState(self, request: pb.EditStateRequest) -> pb.EditStateResponse:
         await self._state.edit_state(self._node.catalog, request)
         return pb.EditStateResponse()
@@ -444,24 +446,24 @@ class AdminServicer:
         _check_filter(request, "service")
         return await self._schedules.list(request)
 
-    @operation(READ, leader_of=_of_schedule)
+    @operation(READ, leader_of=_partition_of_schedule)
     async def GetSchedule(self, request: pb.GetScheduleRequest) -> pb.ScheduleState:
         return self._schedules.get(request.name, request.next)
 
-    @operation(OPERATE, leader_of=_of_schedule)
+    @operation(OPERATE, leader_of=_partition_of_schedule)
     async def DeleteSchedule(self, request: pb.ScheduleRequest) -> pb.DeleteScheduleResponse:
         await self._schedules.delete(request.name)
         return pb.DeleteScheduleResponse()
 
-    @operation(OPERATE, leader_of=_of_schedule)
+    @operation(OPERATE, leader_of=_partition_of_schedule)
     async def PauseSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=True)
 
-    @operation(OPERATE, leader_of=_of_schedule)
+    @operation(OPERATE, leader_of=_partition_of_schedule)
     async def ResumeSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=False)
 
-    @operation(OPERATE, leader_of=_of_schedule, idempotent=False)
+    @operation(OPERATE, leader_of=_partition_of_schedule, idempotent=False)
     async def RunSchedule(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
         return await self._schedules.run(request)
 
@@ -512,7 +514,7 @@ class AdminServicer:
         status.findings.sort(key=lambda finding: -finding.severity)
         return status
 
-    @operation(READ, leader_of=_of_partition)
+    @operation(READ, leader_of=_named_partition)
     async def GetPartition(self, request: pb.PartitionRequest) -> pb.Partition:
         return self.cluster.partition(request)
 
@@ -538,15 +540,15 @@ class AdminServicer:
     async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
         return await self.cluster.place_partition(request)
 
-    @operation(OPERATE, leader_of=_of_partition)
+    @operation(OPERATE, leader_of=_named_partition)
     async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
         return await self._node.maintenance.snapshot(request)
 
-    @operation(OPERATE, leader_of=_of_partition)
+    @operation(OPERATE, leader_of=_named_partition)
     async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
         return await self._node.maintenance.trim(request)
 
-    @operation(OPERATE, leader_of=_of_partition)
+    @operation(OPERATE, leader_of=_named_partition)
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
         return await self._node.maintenance.verify(request)
 
@@ -713,7 +715,7 @@ def _decode_id(text: str) -> bytes:
 def _row(storage: Storage, invocation_id: bytes, text: str) -> Invocation:
     row = storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
     if row is None:
-        raise no_invocation(text)
+        raise unknown_invocation(text)
     return row
 
 

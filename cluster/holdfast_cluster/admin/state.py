@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX, Catalog
@@ -65,7 +65,7 @@ class StateAdmin:
         return response
 
     async def edit_state(self, catalog: Catalog, request: admin_pb2.EditStateRequest) -> None:
-        """Apply an edit. Raises InvalidRequest, NotFound, Refused, NoRoom, Unavailable."""
+        """Apply an edit. Raises InvalidRequest, NotFound, Refused, ResourceExhausted, Unavailable."""
         _check_keyed(catalog, request.service)
         _check_edit(request)
         partition, version = self._partition(request.service, request.key), request.version
@@ -77,7 +77,7 @@ class StateAdmin:
             if (found := state_version(partition.storage, request.service, request.key)) != version:
                 raise _state_changed(request, found)
             edit = replace(edit, expected_version="")
-        reply = await ask(partition, lambda number: replace(edit, request=number))
+        reply = await submit_command(partition, lambda number: replace(edit, request=number))
         if reply.outcome is Outcome.CONFLICT:
             raise _state_changed(request, reply.detail)
 

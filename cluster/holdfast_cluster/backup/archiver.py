@@ -58,7 +58,7 @@ UPLOADS_MAX = 4
 
 @dataclass
 class Shared:
-    """What the archivers of one node share."""
+    """The resources that the archivers of one node share."""
 
     config: BackupConfig
     clock_ms: Callable[[], int]

@@ -24,7 +24,7 @@ POLL_SECONDS = 0.1
 LAST_UPLOAD_SECONDS = 2.0
 """Longest time that a stopping node waits for the upload of its last entries."""
 CLAIM_SECONDS = 1.0
-"""For this long, the archivers share one check of the archive's manifest."""
+"""Time for which the archivers share one check of the archive's manifest."""
 
 
 class NodeBackup:

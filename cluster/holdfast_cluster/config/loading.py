@@ -17,7 +17,7 @@ import msgspec
 
 from holdfast_cluster.config.backup_url import tidy_backup_url
 from holdfast_cluster.config.config import Config, Section
-from holdfast_cluster.config.rules import refused, tidy_members
+from holdfast_cluster.config.rules import normalize_members, refused
 from holdfast_proto import text
 from holdfast_proto.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size, plain_digits
 
@@ -118,14 +118,14 @@ def parse_toml(document: str) -> dict[str, Any]:
         raise text.Unreadable("is not TOML: nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
         for number, line in enumerate(document.splitlines(), 1):
-            if found := _LOOK_ALIKE.search(line.partition("#")[0]):
+            if found := _TYPOGRAPHIC_CHARACTERS.search(line.partition("#")[0]):
                 why = f"line {number} has {found[0]!r} (U+{ord(found[0]):04X}), which only looks like what is meant"
                 raise text.Unreadable(f"is not TOML: {why}") from None
         advice = "; strings need quotes, and true and false are lower case" if "Invalid value" in str(error) else ""
         raise text.Unreadable(f"is not TOML: {error}{advice}") from None
 
 
-_LOOK_ALIKE = re.compile(r"[\u2018-\u201f\u00a0\u200b\u2010-\u2015\uff1d]")
+_TYPOGRAPHIC_CHARACTERS = re.compile(r"[\u2018-\u201f\u00a0\u200b\u2010-\u2015\uff1d]")
 """The quotes, spaces and dashes that word processors and web pages substitute for ASCII ones."""
 
 
@@ -172,14 +172,14 @@ def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: s
 
 
 _BOOLEANS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
-_OTHER_WORDS = {"warn": "warning"}
+_CHOICE_ALIASES = {"warn": "warning"}
 """Aliases of choices; Python's logging accepts both spellings."""
 
 
 def _plain(key: Key, value: object) -> object:
     """Convert a string or a typed TOML value to the setting's type. Raises BadQuantity or Unreadable."""
     if key.form == "members" and isinstance(value, list):
-        return tidy_members(",".join(map(str, value)))
+        return normalize_members(",".join(map(str, value)))
     if isinstance(value, time):
         value = str(value)  # TOML parses an unquoted 00:15:00 as a time.
     if not isinstance(value, str):
@@ -204,14 +204,14 @@ def _plain(key: Key, value: object) -> object:
         case "true or false":
             return _BOOLEANS.get(value.lower(), value.lower())
         case _:
-            return _OTHER_WORDS.get(value.lower(), value.lower())
+            return _CHOICE_ALIASES.get(value.lower(), value.lower())
 
 
 _FORMS = {
     "path": text.file_path,
     "host": text.host_name,
     "address": text.host_port,
-    "members": tidy_members,
+    "members": normalize_members,
     "backup url": tidy_backup_url,
 }
 

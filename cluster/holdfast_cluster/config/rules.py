@@ -14,7 +14,7 @@ from typing import NamedTuple
 from holdfast_cluster.config.config import Config
 from holdfast_proto.text import PORT_MAX, Unreadable, host_port, strip_input
 
-EVERYWHERE = ("0.0.0.0", "::")
+WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 class Refusal(NamedTuple):
@@ -61,7 +61,7 @@ def _refused_ports(config: Config) -> Refusal | None:
 NODE_NAME = r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}"
 
 
-def tidy_members(text: str) -> str:
+def normalize_members(text: str) -> str:
     """Normalize a list such as "node-1 = 10.0.0.1:5122; node-2=…" for `parse_members`. Raises Unreadable.
 
     Duplicates are refused, as they come from a half-edited copy of a line and would found a smaller cluster than
@@ -86,7 +86,7 @@ def tidy_members(text: str) -> str:
 
 
 def parse_members(text: str) -> dict[str, str]:
-    """Return the address of each node in a list that `tidy_members` has normalized."""
+    """Return the address of each node in a list that `normalize_members` has normalized."""
     parts = [part.partition("=") for part in text.split(",") if part]
     return {name: address for name, _, address in parts}
 
@@ -100,7 +100,7 @@ def _refused_nodes(config: Config) -> Refusal | None:
         return Refusal("cluster.nodes", cluster.nodes, why)
     if name in parse_members(cluster.join):
         return Refusal("cluster.join", cluster.join, f"this node (node.name is {name}) can't join itself")
-    if cluster.join and not cluster.address and config.listen.host in EVERYWHERE:
+    if cluster.join and not cluster.address and config.listen.host in WILDCARD_HOSTS:
         why = f"others can't reach {config.listen.host}, where this node listens: set an address that they can reach"
         return Refusal("cluster.address", cluster.address, why)
     return None
@@ -154,7 +154,7 @@ def _refused_security(config: Config) -> Refusal | None:
         if given and len(given) < len(names):
             others = " and ".join(f"security.{name}" for name in names if name not in given)
             return Refusal(f"security.{given[0]}", getattr(config.security, given[0]), f"{others} must be set as well")
-    missing = unprotected(config)
+    missing = missing_security_settings(config)
     if missing and not config.security.insecure:
         why = (
             f"others reach this address: set {', '.join(missing)}; or security.insecure = true, if everyone on that "
@@ -164,7 +164,7 @@ def _refused_security(config: Config) -> Refusal | None:
     return None
 
 
-def unprotected(config: Config) -> list[str]:
+def missing_security_settings(config: Config) -> list[str]:
     """Return the security settings that are missing for a node that listens on an external address."""
     security = config.security
     if is_loopback(config.listen.host):

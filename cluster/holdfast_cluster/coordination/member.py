@@ -55,7 +55,7 @@ TICK_SECONDS = 0.5
 ELECTION_SECONDS_MIN = 1.5
 ELECTION_SECONDS_MAX = 3.0
 """Only placement waits for an election, so the timeout is long enough that a busy machine does not start one."""
-ALONE_SECONDS = 0.1
+SOLE_VOTER_ELECTION_SECONDS = 0.1
 """Election timeout of a sole voter, which need not wait for others."""
 COMPACTION_ENTRIES = 256
 """Entries after which the log is compacted into a snapshot. It stays small because it is rewritten as a whole."""
@@ -133,9 +133,9 @@ class Member:
             commandsWaitLeader=False,
             appendEntriesUseBatch=False,  # send a change at once, not with the next heartbeat
             appendEntriesBatchSizeBytes=BATCH_BYTES_MAX,
-            appendEntriesPeriod=ALONE_SECONDS / 4 if alone else TICK_SECONDS * 0.8,
-            raftMinTimeout=ALONE_SECONDS if alone else ELECTION_SECONDS_MIN,
-            raftMaxTimeout=2 * ALONE_SECONDS if alone else ELECTION_SECONDS_MAX,
+            appendEntriesPeriod=SOLE_VOTER_ELECTION_SECONDS / 4 if alone else TICK_SECONDS * 0.8,
+            raftMinTimeout=SOLE_VOTER_ELECTION_SECONDS if alone else ELECTION_SECONDS_MIN,
+            raftMaxTimeout=2 * SOLE_VOTER_ELECTION_SECONDS if alone else ELECTION_SECONDS_MAX,
             leaderFallbackTimeout=ELECTION_SECONDS_MAX,
             logCompactionMinEntries=COMPACTION_ENTRIES,
             logCompactionBatchSize=MESSAGE_BYTES_MAX,

@@ -589,7 +589,7 @@ class Http1Connection(asyncio.Protocol):
             if now - self._half_closed_since > limits.half_closed_seconds_max:
                 self.abort()
         elif limits.body_seconds_max < waited and self.server.bodies.is_waiting(self):
-            self._refuse(Refused(503, limits.bodies_too_many()))
+            self._refuse(Refused(503, limits.body_budget_exceeded()))
             self._resume_reading()
         elif self._reading_paused or self._ignores_input:
             return  # The server itself is not reading.

@@ -216,7 +216,7 @@ class Http2Request(Responder, Receiver):
                 self.respond(200, NO_GRPC)
         elif connection.server.bodies.is_waiting(self):
             if now - self._since > limits.body_seconds_max:
-                self.refuse(503, limits.bodies_too_many())
+                self.refuse(503, limits.body_budget_exceeded())
         elif now - self._since > (allowed := limits.body_seconds(stream.received_bytes)):
             self.refuse(408, limits.too_slow("the body", allowed, "body_seconds_max"))
 

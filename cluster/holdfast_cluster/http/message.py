@@ -69,7 +69,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
         """Return the time allowed for a body of which ``size`` bytes have arrived."""
         return self.body_seconds_max + size / self.body_bytes_per_second_min
 
-    def bodies_too_many(self) -> str:
+    def body_budget_exceeded(self) -> str:
         return f"the bodies of unfinished requests have more than {self.bodies_bytes_max} bytes; nothing was started"
 
     def too_slow(self, what: str, seconds: float, field: str) -> str:
@@ -132,7 +132,7 @@ STATUS_NOT_READY = 470
 _PHRASES = {status.value: status.phrase for status in HTTPStatus} | {STATUS_NOT_READY: "Not Ready"}
 
 
-def is_foreign(request: Request) -> bool:
+def is_cross_origin(request: Request) -> bool:
     """Return whether a web page of another origin sent the request. Programs send none of these headers."""
     if request.headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
         return True

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 CHECK_SECONDS = 1.0
 SETTLED_MS = 3_000
 """An endpoint that is back within this time is not logged."""
-FAILED_IN_A_ROW = 5
+CONSECUTIVE_FAILURES_MIN = 5
 REASON_CHARACTERS_MAX = 500
 REPEAT_LOG_SECONDS = 60.0
 """Minimum interval between log lines about more paused invocations of one handler; a line for each would flood the log.
@@ -45,7 +45,7 @@ _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}"
 Key = tuple[int, str, str, str, str]
 
 
-class AttendedNode(Protocol):
+class MonitoredNode(Protocol):
     """The part of `Node` that `Attention` reads."""
 
     name: str
@@ -67,7 +67,7 @@ class AttendedNode(Protocol):
 
 
 class Attention:
-    def __init__(self, node: AttendedNode) -> None:
+    def __init__(self, node: MonitoredNode) -> None:
         self._node = node
         self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
         """Returns the states of the sources that this node tracks; set by the admin service."""
@@ -141,7 +141,7 @@ class Attention:
         failing = {
             name: attempts
             for name, attempts in self._node.attempts.handlers.items()
-            if attempts.failed_in_a_row >= FAILED_IN_A_ROW
+            if attempts.failed_in_a_row >= CONSECUTIVE_FAILURES_MIN
         }
         for name in stalls.keys() | failing.keys():
             found = stalls.get(name, [])

@@ -12,7 +12,7 @@ from holdfast_proto.workers import version_at
 
 REASON_CHARACTERS_MAX = 200
 BY_OPERATOR = "an operator paused it"
-_SCHEDULE_WORDS = {
+_SCHEDULE_CONDITIONS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
     pb.Trouble.SCHEDULE_FAILED: "failed in its latest run",
     pb.Trouble.SCHEDULE_SKIPPED: "skipped a run",
@@ -44,9 +44,9 @@ def describe_trouble(trouble: pb.Trouble) -> str:
             return f"source {one_line(trouble.source)} has been blocked{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} has been silent{_since(trouble)}: {_reason(trouble)}"
-        case kind if kind in _SCHEDULE_WORDS:
+        case kind if kind in _SCHEDULE_CONDITIONS:
             others = f" (one of {trouble.schedules:,} such schedules of {name})" if trouble.schedules > 1 else ""
-            return f"schedule {one_line(trouble.schedule)} {_SCHEDULE_WORDS[kind]}{others}: {_reason(trouble)}"
+            return f"schedule {one_line(trouble.schedule)} {_SCHEDULE_CONDITIONS[kind]}{others}: {_reason(trouble)}"
         case _:
             what = f"{trouble.invocation_id} of {name} has" if count == 1 else f"{count:,} invocations of {name} have"
             return f"{what} been failing{_since(trouble)}: {_reason(trouble)}"
@@ -110,8 +110,10 @@ def resolved_message(trouble: pb.Trouble) -> str:
             return f"service {trouble.service} accepts new calls again{_after(trouble)}"
         case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
-        case kind if kind in _SCHEDULE_WORDS:
-            return f"schedule {one_line(trouble.schedule)} is no longer reported as one that {_SCHEDULE_WORDS[kind]}"
+        case kind if kind in _SCHEDULE_CONDITIONS:
+            return (
+                f"schedule {one_line(trouble.schedule)} is no longer reported as one that {_SCHEDULE_CONDITIONS[kind]}"
+            )
         case _:
             return f"{trouble.service}/{trouble.handler} works again{_after(trouble)}"
 

@@ -243,24 +243,24 @@ def _shift(able: Mapping[int, list[str]], leaders: Mapping[int, str], led: Count
     for partition, leader in leaders.items():
         led_by[leader].append(partition)
     for busy in sorted(led, key=lambda name: (-led[name], name)):
-        came: dict[str, tuple[str, int]] = {}  # for each node, from which node it would take which partition
+        predecessors: dict[str, tuple[str, int]] = {}  # for each node, from which node it would take which partition
         reached = deque([busy])
         while reached:
             name = reached.popleft()
             if led[busy] - led[name] >= 2:
-                return _chain(came, busy, name)
+                return _chain(predecessors, busy, name)
             for partition in led_by[name]:
                 for to in able[partition]:
-                    if to != busy and to not in came:
-                        came[to] = (name, partition)
+                    if to != busy and to not in predecessors:
+                        predecessors[to] = (name, partition)
                         reached.append(to)
     return []
 
 
-def _chain(came: Mapping[str, tuple[str, int]], start: str, end: str) -> list[tuple[int, str]]:
+def _chain(predecessors: Mapping[str, tuple[str, int]], start: str, end: str) -> list[tuple[int, str]]:
     chain = []
     while end != start:
-        giver, partition = came[end]
+        giver, partition = predecessors[end]
         chain.append((partition, end))
         end = giver
     return chain

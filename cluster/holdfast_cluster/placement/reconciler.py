@@ -76,7 +76,7 @@ class Reconciler:
         clock_ms: Callable[[], int],
         options: ReconcilerOptions | None = None,
     ) -> None:
-        self.going_on: dict[int, str] = {}
+        self.current_steps: dict[int, str] = {}
         """A description of the current step for each partition that this node leads and is still moving."""
         self._node = node
         self._log = log
@@ -148,7 +148,7 @@ class Reconciler:
             if replica.raft.serves and self._led.get(partition, (0, now))[0] != replica.term:
                 self._led[partition] = (replica.term, now)
             if not replica.raft.serves or self._matches_placement(replica, view.placements.get(partition)):
-                self.going_on.pop(partition, None)
+                self.current_steps.pop(partition, None)
             elif partition in view.placements:
                 self._take_step(replica, view.placements[partition])
             elif (members := replica.settled_members) is not None:
@@ -174,9 +174,9 @@ class Reconciler:
         except LogError as refusal:  # The next pass computes a new step.
             description = f"{step.description}: {refusal}"
         if description:
-            self.going_on[partition] = description
+            self.current_steps[partition] = description
         else:
-            self.going_on.pop(partition, None)
+            self.current_steps.pop(partition, None)
 
     def _carry_out(self, replica: Replica, step: Step) -> None:
         if isinstance(step, ChangeMembers):

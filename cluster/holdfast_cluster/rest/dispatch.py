@@ -18,12 +18,12 @@ import grpc
 
 from holdfast_cluster.admin.audit import ANONYMOUS
 from holdfast_cluster.admin.servicer import OPERATIONS, AdminServicer
-from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_foreign
+from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_cross_origin
 from holdfast_cluster.rest import deployments, insight, invocations, kafka, limits, openapi, schedules, services
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
 from holdfast_cluster.routing.admin_error import AdminError
-from holdfast_cluster.security.guards import WHO
+from holdfast_cluster.security.guards import TOKEN_NAME_HEADER
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.sql.query import Queries
 
@@ -90,10 +90,10 @@ class Rest:
                 responder.respond(405, JSON_TYPE + allowed, _error(f"{path} takes {' or '.join(sorted(found))}"))
             return bool(found)
         route, path_parameters = found
-        if method != "GET" and is_foreign(request):
+        if method != "GET" and is_cross_origin(request):
             responder.respond(403, JSON_TYPE, _error("cross-origin requests are not allowed to change anything"))
             return True
-        caller = request.headers.pop(WHO, b"").decode("latin-1") if self._named else ""
+        caller = request.headers.pop(TOKEN_NAME_HEADER, b"").decode("latin-1") if self._named else ""
         matched = RestRequest(
             route=route,
             admin=self._admin,

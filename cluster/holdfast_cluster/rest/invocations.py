@@ -10,7 +10,7 @@ from typing import Annotated, TypedDict
 import msgspec
 
 from holdfast_cluster.admin.invocations.filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
-from holdfast_cluster.admin.invocations.steering import DONE_ALREADY, each_of
+from holdfast_cluster.admin.invocations.steering import ALREADY_RUNNING_STATUS, run_in_batches
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.deployments import check_id
@@ -198,7 +198,7 @@ async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Rep
     if verb in _OPERATIONS and _OPERATIONS[verb].name in ENDING_METHODS:
         results = await _end_many(request, _OPERATIONS[verb].name, ids)
     else:
-        results = await each_of(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
+        results = await run_in_batches(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
     batch = BatchResults(succeeded=[], failed=[])
     for invocation_id, result in zip(ids, results, strict=True):
         if isinstance(result, AdminError):
@@ -252,7 +252,7 @@ async def _resume(request: RestRequest, invocation_id: str, deployment: str | No
     try:
         await request.execute(Admin.ResumeInvocation, message)
     except AdminError as error:
-        if error.http_status != DONE_ALREADY:
+        if error.http_status != ALREADY_RUNNING_STATUS:
             raise
 
 

@@ -202,5 +202,5 @@ def _redacted(properties: Mapping[str, str]) -> dict[str, str]:
 
 
 def _is_secret(name: str, value: str) -> bool:
-    """A value that consists only of ``${NAME}`` is not a secret; it names the variable that holds one."""
+    """Return whether a property must be hidden. A value that is only ``${NAME}`` names a variable, and is shown."""
     return bool(_SECRET_NAME.search(name) or _USER_IN_URL.search(value)) and not _ONLY_VARIABLES.fullmatch(value)

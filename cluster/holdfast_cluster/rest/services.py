@@ -251,7 +251,7 @@ def service_document(request: RestRequest, service: pb.Service) -> ServiceDocume
     manifest, catalog = service.manifest, request.queries.catalog
     settings = catalog.defaults
     for own in (manifest.options, service.overrides):
-        settings = settings.narrowed(read_options(manifest.name, own))
+        settings = settings.overridden_by(read_options(manifest.name, own))
     effective = options_message(settings.capped())
     effective.ClearField("workflow_completion_retention_ms")
     for each in service.settings:  # Only a workflow's run handler has this setting, and it may set it itself.

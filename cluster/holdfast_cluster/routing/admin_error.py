@@ -52,7 +52,7 @@ class NotUpgraded(AdminError):
     status = grpc.StatusCode.UNIMPLEMENTED
 
 
-class NoRoom(AdminError):
+class ResourceExhausted(AdminError):
     """A queue or the disk is full."""
 
     status = grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -64,7 +64,7 @@ class Unavailable(AdminError):
     status = grpc.StatusCode.UNAVAILABLE
 
 
-class LeaderGone(Unavailable):
+class NotPartitionLeader(Unavailable):
     """This node does not lead the partition, or has just lost the leadership."""
 
     def __init__(self, why: NotLeader) -> None:

@@ -103,7 +103,7 @@ class Admission:
 
     def __init__(self, backlog_ahead: Callable[[int, Invoke], int], options: AdmissionOptions) -> None:
         self.refusals: dict[str, Refusals] = {}
-        """By service."""
+        """The refusals of each service."""
         self._backlog_ahead = backlog_ahead
         self._options = options
         self._held: dict[str, _HeldRequests] = {}  # By service, in round-robin order. No queue is empty.

@@ -14,7 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from holdfast_cluster.routing import ingress_error
-from holdfast_cluster.routing.admin_error import AdminError, LeaderGone
+from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader
 from holdfast_cluster.routing.admission import Admission
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_cluster.routing.messages import (
@@ -196,7 +196,9 @@ class LocalLeader(RequestHolder):
         self.processor.submit(replace(command, request=request.number))
 
     def _signal_if_public(self, request: Request, signal: NotifySignal) -> None:
-        """A signal for an unknown invocation is not submitted: a private one could be created just before it."""
+        """Submit a signal if its invocation is public. A signal for an unknown invocation is not submitted, because a
+        private one could be created just before it.
+        """
         row = self.processor.invocation(signal.id)
         if row is None:
             self._answer(request, Replied(Outcome.NOT_FOUND))
@@ -340,7 +342,7 @@ class LocalLeader(RequestHolder):
         answer: Answer
         try:
             answer = Administered(await self._administration(question.method, question.request))
-        except LeaderGone as lost:
+        except NotPartitionLeader as lost:
             request.lost(lost.why)
             return
         except AdminError as error:

@@ -102,7 +102,7 @@ class RemoteNode(RequestHolder):
         self._sent[number] = PendingDelivery(channel, durable, failed)
         self.post(Delivery(number, target, self._epochs.get(channel, 0), ingest))
 
-    def take_back(self, partition: int) -> list[Request]:
+    def reclaim_requests(self, partition: int) -> list[Request]:
         waiting = [request for request in self._asked.values() if request.partition == partition]
         for request in waiting:
             del self._asked[request.number]

@@ -48,7 +48,7 @@ class Peer(Protocol):
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         """Send an outbox message. Raises LogError if it is not accepted."""
 
-    def take_back(self, partition: int) -> list[Request]:
+    def reclaim_requests(self, partition: int) -> list[Request]:
         """Remove and return the partition's pending requests, and fail its pending outbox messages."""
 
 
@@ -161,7 +161,9 @@ class Router(RequestHolder):
             if leader is before:
                 continue
             # Fail the old leader's messages first, so that nothing sent to the new leader overtakes them.
-            waiting = before.take_back(partition) if before is not None and not isinstance(before, LocalLeader) else []
+            waiting = (
+                before.reclaim_requests(partition) if before is not None and not isinstance(before, LocalLeader) else []
+            )
             self._leaders[partition] = leader
             self._leaderless_since[partition] = time.monotonic()
             self._stranded.discard(partition)

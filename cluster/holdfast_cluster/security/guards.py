@@ -14,7 +14,7 @@ from holdfast_cluster.http.server_state import Handler
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import TOKEN, Refusal, Tokens
 
-WHO = b"x-holdfast-who"
+TOKEN_NAME_HEADER = b"x-holdfast-who"
 """The header in which the guard passes the token's name to a handler whose permissions depend on the request."""
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
@@ -58,7 +58,7 @@ class _HttpGuard(Screening):
         if refusal is not None:
             raise Refused(*refusal.value)
         if callable(needed) and given is not None and (named := TOKEN.search(given)):
-            request.headers[WHO] = named[1].encode()
+            request.headers[TOKEN_NAME_HEADER] = named[1].encode()
         if request.head is not None:  # A cached head includes the token, which may later expire or be revoked.
             request.head.is_allowed = lambda: tokens.peek_refusal(given, permission) is None
         return True

@@ -10,7 +10,7 @@ import stat
 import msgspec
 
 from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.rules import unprotected
+from holdfast_cluster.config.rules import missing_security_settings
 from holdfast_cluster.security.tokens import Tokens
 from holdfast_log.runtime.tls import Tls, TlsFiles
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity
@@ -43,7 +43,7 @@ class Security(msgspec.Struct, frozen=True):
 def open_security(config: Config) -> Security:
     """Raises TlsError, TokensError, IdentityError."""
     given = config.security
-    missing = unprotected(config)
+    missing = missing_security_settings(config)
     if missing:
         what = "everyone who reaches %s has the access that %s would restrict (security.insecure is set)"
         logger.warning(what, config.listen.host, ", ".join(missing))

@@ -78,7 +78,7 @@ _OPERATORS = {
 _LIMIT_AND_OFFSET = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET)
 _ESTIMATED_ROWS = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
 """The estimated number of rows that match an equality on each column."""
-_MANY = 1_000_000.0
+_LARGE_ROW_ESTIMATE = 1_000_000.0
 _ALLOWED = frozenset({apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION})
 
 
@@ -255,7 +255,7 @@ class _Table:
 
     def BestIndexObject(self, index: apsw.IndexInfo) -> bool:
         comparisons: list[tuple[str, str]] = []
-        rows = _MANY
+        rows = _LARGE_ROW_ESTIMATE
         ends: dict[int, int] = {}
         unscoped = False
         for number in range(index.nConstraint):
@@ -279,7 +279,12 @@ class _Table:
                 index.set_aConstraintUsage_in(number, self.strategy.whole_sets)
             elif column.type is Type.TIME:
                 index.set_aConstraintUsage_omit(number, True)
-            rows = min(rows, _ESTIMATED_ROWS.get(column.name, _MANY / 2) if operator == "=" else _MANY / 2)
+            rows = min(
+                rows,
+                _ESTIMATED_ROWS.get(column.name, _LARGE_ROW_ESTIMATE / 2)
+                if operator == "="
+                else _LARGE_ROW_ESTIMATE / 2,
+            )
         used = tuple(self.columns[place].name for place in sorted(index.colUsed) if place < len(self.columns))
         used += tuple(name for name in self.key if name not in used)
         ordered = [

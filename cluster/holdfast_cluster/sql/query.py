@@ -26,7 +26,13 @@ import msgspec
 
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
+from holdfast_cluster.routing.admin_error import (
+    AdminError,
+    InvalidRequest,
+    NotPartitionLeader,
+    ResourceExhausted,
+    Unavailable,
+)
 from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import (
     COLUMNS,
@@ -115,9 +121,11 @@ class Queries:
         self._running = 0
 
     async def run(self, statement: str, encode: Callable[[Answer], T], *, seconds_max: float = SECONDS_MAX) -> T:
-        """Run a statement, and call ``encode`` on its result in the query's thread. Raises InvalidRequest or NoRoom."""
+        """Run a statement, and call ``encode`` on its result in the query's thread.
+
+        Raises InvalidRequest or ResourceExhausted."""
         if self._running >= QUERIES_MAX + WAITING_MAX:
-            raise NoRoom(f"{self._running} queries are already in progress; try again later")
+            raise ResourceExhausted(f"{self._running} queries are already in progress; try again later")
         query = _Query(self, asyncio.get_running_loop())
         self._running += 1
         try:
@@ -131,7 +139,7 @@ class Queries:
             query.close()
 
     async def answer(self, request: pb.QueryRequest) -> pb.QueryResponse:
-        """Handle the Query rpc. Raises InvalidRequest or NoRoom."""
+        """Handle the Query rpc. Raises InvalidRequest or ResourceExhausted."""
 
         def encoded(answer: Answer) -> pb.QueryResponse:
             from holdfast_cluster.sql.result_formats import as_lists
@@ -143,7 +151,7 @@ class Queries:
         return await self.run(request.statement, encoded)
 
     async def rows_for_another(self, request: bytes) -> bytes:
-        """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or LeaderGone."""
+        """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
         try:
             number, scan = msgspec.msgpack.decode(request, type=tuple[int, Scan])
             known = {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT} if scan.table in ROWS else set()
@@ -159,13 +167,13 @@ class Queries:
         )
 
     async def newest_for_another(self, request: bytes) -> bytes:
-        """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises LeaderGone."""
+        """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
         number, limit = msgspec.msgpack.decode(request, type=tuple[int, int])
         await self._confirmed(number)
         return msgspec.msgpack.encode(self._node.stalled[number].recent.newest(limit))
 
     async def older_for_another(self, request: bytes) -> bytes:
-        """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises LeaderGone."""
+        """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
         number, decoded = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
         part = await self.open(number)
         return await read_in_thread(
@@ -199,7 +207,7 @@ class Queries:
         return max(since for since, _ in parts), {created for _, found in parts for created in found}
 
     async def open(self, number: int, scan: Scan | None = None) -> PartitionView:
-        """Open a view of a partition that this node leads. The caller must close it. Raises LeaderGone."""
+        """Open a view of a partition that this node leads. The caller must close it. Raises NotPartitionLeader."""
         processor, node = await self._confirmed(number), self._node
         after_ms = None if scan is None else lookup_of(scan.filters).after_ms
         invoker = node.invokers.get(number)
@@ -209,10 +217,10 @@ class Queries:
         return PartitionView(number, view, attempt, node.catalog, VERSION, newest, self._protocol_max)
 
     async def _confirmed(self, number: int) -> PartitionProcessor:
-        """Return the partition's processor once its tables hold every acknowledged write. Raises LeaderGone."""
+        """Return the partition's processor once its tables hold every acknowledged write. Raises NotPartitionLeader."""
         processor = self._node.processors.get(number)
         if processor is None:
-            raise LeaderGone(NotLeader(number, None))
+            raise NotPartitionLeader(NotLeader(number, None))
         confirmed: asyncio.Future[LogError | None] = asyncio.get_running_loop().create_future()
         try:
             processor.confirm(lambda error: None if confirmed.done() else confirmed.set_result(error))
@@ -220,7 +228,7 @@ class Queries:
         except NotLeader as not_leader:
             error = not_leader
         if isinstance(error, NotLeader):
-            raise LeaderGone(error)
+            raise NotPartitionLeader(error)
         if error is not None:
             raise Unavailable(str(error))
         return processor
@@ -424,7 +432,7 @@ class _Query:
             try:
                 opened = None if lookup_of(scan.filters).ids is None else self._opened.pop(number, None)
                 part = opened or self._open(number, scan)
-            except LeaderGone:
+            except NotPartitionLeader:
                 yield from self._remote_rows(number, scan, self._request_page(number, scan))
                 return
             except AdminError as error:

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screening, is_foreign, screen
+from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screening, is_cross_origin, screen
 from holdfast_cluster.security.permissions import ROLES, Permission
 from holdfast_cluster.security.tokens import Tokens
 
@@ -131,12 +131,12 @@ class Pages(Screening):
         if path != b"/ui" and not path.startswith(b"/ui/"):
             return screen(self._admin, request)
         for prefix, handler in ((b"/ui/api", self._admin), (b"/ui/call", self._ingress)):
-            if path.startswith(prefix + b"/") and not is_foreign(request):
+            if path.startswith(prefix + b"/") and not is_cross_origin(request):
                 return screen(handler, _forwarded(request, prefix))
         return False
 
     def _forward(self, handler: Handler, prefix: bytes, request: Request, responder: Responder) -> None:
-        if is_foreign(request):
+        if is_cross_origin(request):
             responder.respond(403, _PRIVATE_HEADERS, _message("cross-origin requests are not allowed"))
             return
         handler(_forwarded(request, prefix), responder)
@@ -144,7 +144,7 @@ class Pages(Screening):
     # ------------------------------------------------------------ signing in
 
     def _session(self, request: Request, responder: Responder) -> None:
-        if is_foreign(request):
+        if is_cross_origin(request):
             responder.respond(403, _PRIVATE_HEADERS, _message("cross-origin sign-in is not allowed"))
         elif request.method == b"GET":
             responder.respond(

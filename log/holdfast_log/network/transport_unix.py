@@ -15,7 +15,7 @@ class UnixTransport(TcpTransport):
         """Listen at the path ``host``, replacing the socket of an earlier process. Raises OSError."""
         self._serving = set()
         self._server = await asyncio.get_running_loop().create_unix_server(
-            lambda: TcpBatchStream(self._options, self._made), host
+            lambda: TcpBatchStream(self._options, self._on_connection), host
         )
         self.address = host
         return port

@@ -48,14 +48,14 @@ class ElectionTimer:
         self._elapsed = 0
         self.contact = True
         self._retries = 0
-        if self._timeout < self._ticks_min:  # `hurry` was called, but the leader is alive after all
+        if self._timeout < self._ticks_min:  # `expire_soon` was called, but the leader is alive after all
             self.restart()
 
     def lost_contact(self) -> None:
         """Note that there is no leader that an election would disrupt."""
         self.contact = False
 
-    def hurry(self, ticks_max: int) -> None:
+    def expire_soon(self, ticks_max: int) -> None:
         """Expire after a random delay of at most ``ticks_max``, because the leader appears to be gone."""
         self.contact = False
         self._timeout = min(self._timeout, self._elapsed + self._rng.randrange(1, ticks_max + 1))
@@ -64,7 +64,7 @@ class ElectionTimer:
         """Shorten the timeout after a lost election, up to QUICK_RETRIES_MAX times in a row."""
         if self._retries < QUICK_RETRIES_MAX:
             self._retries += 1
-            self.hurry(self._ticks_min // 2 + 1)
+            self.expire_soon(self._ticks_min // 2 + 1)
 
     def tick(self) -> bool:
         """Advance by one tick, and return whether it is time to campaign."""

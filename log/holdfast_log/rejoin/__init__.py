@@ -1,1 +1,1 @@
-"""What a node must establish before it votes again: that its disk is intact, and that it is still a member."""
+"""The checks that a node must pass before it votes again: that its disk is intact, and that it is still a member."""

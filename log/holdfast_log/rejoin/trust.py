@@ -46,7 +46,7 @@ GRACE_TICKS = 12
 
 
 class DiskAtStart(msgspec.Struct, frozen=True):
-    """What this node's disk held of the group when the process started."""
+    """The group's state on this node's disk when the process started."""
 
     term: int
     last_index: int
@@ -153,7 +153,7 @@ class Trust:
     def disconnected(self, peer: str) -> None:
         self.unanswered.discard(peer)
 
-    def _holds_less(self, hello: Hello, standing: Standing) -> bool:
+    def _has_lost_data(self, hello: Hello, standing: Standing) -> bool:
         """Return whether the sender's disk lacks something that this node remembers about it."""
         known = self._known.get(hello.node)
         if known is None:
@@ -175,7 +175,7 @@ class Trust:
         if not latest.relies_on(peer):
             self._reset_note(peer)  # nothing relies on its earlier promises
             self.distrusted.discard(peer)
-        elif self._holds_less(hello, standing) or standing.flagged:
+        elif self._has_lost_data(hello, standing) or standing.flagged:
             self.distrusted.add(peer)
         else:
             term = standing.term if known is None else max(known.term, standing.term)

@@ -24,15 +24,15 @@ REORDER_DELAY_FACTOR = 20
 class NetworkFaults:
     """Drops, duplicates, delays and reorders the messages of a `MemoryNetwork`, and cuts its links.
 
-    ``loss``, ``doubling`` (duplication) and ``overtaking`` (reordering) are probabilities per message.
+    ``loss``, ``duplication`` and ``reordering`` are probabilities per message.
     """
 
     def __init__(
         self, network: MemoryNetwork, rng_of: Callable[[str, str], random.Random], delay_seconds: float
     ) -> None:
         self.loss = 0.0
-        self.doubling = 0.0
-        self.overtaking = 0.0
+        self.duplication = 0.0
+        self.reordering = 0.0
         self.sent: dict[tuple[str, str], int] = {}
         """Number of messages sent, by link."""
 
@@ -55,13 +55,13 @@ class NetworkFaults:
         if rng.random() < self.loss and not isinstance(parcel.message, Standing | Verdict):
             return ()  # these two are sent once per connection, and a real connection loses nothing while it lasts
         delays = [self._delay(rng)]
-        if rng.random() < self.doubling:
+        if rng.random() < self.duplication:
             delays.append(self._delay(rng))
         return delays
 
     def _delay(self, rng: random.Random) -> float:
         delay = self._delay_seconds * (0.5 + rng.random())
-        return delay * REORDER_DELAY_FACTOR * rng.random() if rng.random() < self.overtaking else delay
+        return delay * REORDER_DELAY_FACTOR * rng.random() if rng.random() < self.reordering else delay
 
     # ------------------------------------------------------------ cuts
 
@@ -84,7 +84,7 @@ class NetworkFaults:
     def heal_all(self) -> None:
         self._cuts.clear()
         self._network.heal()
-        self.loss = self.doubling = self.overtaking = 0.0
+        self.loss = self.duplication = self.reordering = 0.0
 
     def _apply_cut(self, number: int) -> None:
         links, noticed = self._cuts[number]

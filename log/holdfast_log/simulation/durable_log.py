@@ -32,7 +32,7 @@ class DurableEntry:
     term: int
     index: int
     kind: int
-    checksum: int  # of the payload
+    checksum: int  # The payload's checksum.
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ class DurableLog:
             group.trimmed_term, group.entries = now.trimmed_term, now.entries
 
     def _read(self, path: str) -> None:
-        data = self._disk.platter(path)
+        data = self._disk.durable_content(path)
         try:
             seed = nonce_seed(decode_segment_header(data[:SECTOR_BYTES]).nonce)
         except BadHeader:

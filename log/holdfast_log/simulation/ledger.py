@@ -78,16 +78,16 @@ class Ledger:
         require(stored == list(records), "all readers alike", f"read {records} at {offset}, expected {stored}")
 
 
-PATIENCE_SECONDS = 1.0
+RESPONSE_TIMEOUT_SECONDS = 1.0
 RETRY_SECONDS = 0.05
 
-AskLog = Callable[[PublicLog], None]
+LogRequest = Callable[[PublicLog], None]
 
 
 class Logs(Protocol):
     """Access to the public logs of a simulated cluster."""
 
-    def ask_log(self, ask: AskLog) -> None:
+    def ask_log(self, ask: LogRequest) -> None:
         """Run ``ask`` in a node's process, preferably the leader's. It may run later, or never."""
 
 
@@ -102,7 +102,7 @@ class Producer:
         self._history = history
         self._waiting: list[list[bytes]] = []  # the first is in flight
         self._sequence = 0  # the sequence of the first record in flight
-        self._made = 0
+        self._record_count = 0
         self._tries = 0
 
     @property
@@ -110,8 +110,8 @@ class Producer:
         return not self._waiting
 
     def append(self, count: int, size: int) -> None:
-        records = [b"%s:%d:" % (self._name, self._made + number) + bytes(size) for number in range(count)]
-        self._made += count
+        records = [b"%s:%d:" % (self._name, self._record_count + number) + bytes(size) for number in range(count)]
+        self._record_count += count
         self._waiting.append(records)
         if len(self._waiting) == 1:
             self._try()
@@ -121,7 +121,7 @@ class Producer:
         self._tries += 1
         attempt = self._tries
         self._logs.ask_log(lambda log: self._ask(log, attempt))
-        self._time.call_later(PATIENCE_SECONDS, lambda: self._again(attempt))
+        self._time.call_later(RESPONSE_TIMEOUT_SECONDS, lambda: self._again(attempt))
 
     def _ask(self, log: PublicLog, attempt: int) -> None:
         if attempt != self._tries or not self._waiting:

@@ -30,10 +30,10 @@ HANDLER_TYPES = {
     ServiceType.WORKFLOW: frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}),
 }
 """The handler types that each type of service can have."""
-_HAVE_STATE = frozenset(HandlerType) - {HandlerType.SERVICE}
+_STATEFUL_TYPES = frozenset(HandlerType) - {HandlerType.SERVICE}
 _PURPOSES: dict[str, tuple[frozenset[HandlerType], str]] = {
-    "enable_lazy_state": (_HAVE_STATE, "the state of virtual objects and workflows"),
-    "eager_state": (_HAVE_STATE, "the state of virtual objects and workflows"),
+    "enable_lazy_state": (_STATEFUL_TYPES, "the state of virtual objects and workflows"),
+    "eager_state": (_STATEFUL_TYPES, "the state of virtual objects and workflows"),
     "workflow_completion_retention_ms": (
         frozenset({HandlerType.WORKFLOW_RUN}),
         "workflows and their main handlers; other handlers have idempotency_retention",

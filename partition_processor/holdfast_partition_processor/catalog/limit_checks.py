@@ -35,7 +35,7 @@ def check_limits(services: Sequence[Service]) -> None:
             inner = stored_declared(handler.metadata)
             templates = [template for template, _ in (*inner.named, *outer.named)] + [inner.fair or outer.fair or ()]
             for path in (part for template in templates for part in template if isinstance(part, tuple)):
-                if problem := _why_never_found(path, handler):
+                if problem := _why_path_is_absent(path, handler):
                     raise BadFlow(f"{service.name}/{handler.name} has no {{{'.'.join(path)}}}: {problem}")
 
 
@@ -66,7 +66,7 @@ def expiry_notes(planned: Deployment) -> Iterator[str]:
                 yield f"{owner}: expires is 0, so its calls never expire; give it a duration above zero"
 
 
-def _why_never_found(path: tuple[str, ...], handler: Handler) -> str:
+def _why_path_is_absent(path: tuple[str, ...], handler: Handler) -> str:
     """Return why no valid call has a value at ``path``, or an empty string if one may have."""
     if path[0] == "key":
         return "calls of a service have no key" if handler.type is HandlerType.SERVICE else ""

@@ -199,12 +199,12 @@ def _is_same(known: Deployment, services: tuple[Service, ...], http: HttpEndpoin
 
 def _check_protocol(manifest: Manifest, address: str) -> None:
     low, high = manifest.min_protocol_version, manifest.max_protocol_version
-    spoken = protocol_versions(manifest.http)
-    if high < spoken[0] or low > spoken[-1]:
-        own = " to ".join(map(str, sorted({spoken[0], spoken[-1]})))
+    supported = protocol_versions(manifest.http)
+    if high < supported[0] or low > supported[-1]:
+        own = " to ".join(map(str, sorted({supported[0], supported[-1]})))
         raise IncompatibleDeployment(
-            f"{address} ({manifest.sdk or 'unknown SDK'}) speaks service protocol {low} to {high}, "
-            f"this node speaks {own}; use another version of the SDK"
+            f"{address} ({manifest.sdk or 'unknown SDK'}) supports service protocol {low} to {high}, "
+            f"this node supports {own}; use another version of the SDK"
         )
 
 
@@ -213,9 +213,9 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
         registered = catalog.services.get(service.name)
         if registered is not None and registered.service.type is not service.type:
             raise IncompatibleDeployment(
-                f"service {service.name!r} is registered as {registered.service.type.words} "
+                f"service {service.name!r} is registered as {registered.service.type.display_name} "
                 f"(revision {registered.revision}, {registered.deployment.id}) and would become "
-                f"{service.type.words}, which makes its state unreachable; use breaking to accept that"
+                f"{service.type.display_name}, which makes its state unreachable; use breaking to accept that"
             )
 
 
@@ -229,7 +229,8 @@ def describe_changes(catalog: Catalog, known: Deployment | None, planned: Deploy
                 yield f"service {service.name!r} is new"
             continue
         if registered.service.type is not service.type:
-            yield f"service {service.name!r} changes from {registered.service.type.words} to {service.type.words}"
+            old_type, new_type = registered.service.type.display_name, service.type.display_name
+            yield f"service {service.name!r} changes from {old_type} to {new_type}"
         before, after = ({item.name: item for item in each.handlers} for each in (registered.service, service))
         if known is not None and registered.deployment.id == known.id:
             if new := after.keys() - before.keys():

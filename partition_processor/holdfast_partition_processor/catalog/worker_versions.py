@@ -60,9 +60,9 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
         registered = catalog.services.get(service.name)
         if registered is not None and registered.service.type is not service.type:
             raise IncompatibleDeployment(
-                f"service {service.name!r} is registered as {registered.service.type.words} and would become "
-                f"{service.type.words}, which makes its state unreachable; rename it, or first remove the deployments "
-                f"that have it (`holdfast deployments remove {registered.deployment.id} --force`)"
+                f"service {service.name!r} is registered as {registered.service.type.display_name} and would become "
+                f"{service.type.display_name}, which makes its state unreachable; rename it, or first remove "
+                f"the deployments that have it (`holdfast deployments remove {registered.deployment.id} --force`)"
             )
 
 

@@ -85,7 +85,7 @@ class MigratingTable:
         yield from self._new.rows(reader, group, start)
 
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
-        """A write-back between two steps may move a group, so both layouts are searched again after a write-back."""
+        """Yield the groups of both layouts. They are searched again after a write-back, which may move a group."""
         transaction = reader()
         while True:
             for group in heapq.merge(self._old.groups(reader, prefix, start), self._new.groups(reader, prefix, start)):

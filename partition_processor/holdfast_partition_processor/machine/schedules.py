@@ -39,7 +39,7 @@ from holdfast_proto.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE
 
 DEFERRED_MAX = 2 * WAITING_MAX
 """Maximum number of queued runs when a regular run joins them. It leaves space behind the largest backfill."""
-PUNCTUAL_MS = 250
+ON_TIME_MS_MAX = 250
 """A run that starts within this time of its due time is not late."""
 _FAILURE_CHARACTERS_MAX = 500
 _NUMBER_MAX = 2**32 - 1
@@ -170,7 +170,7 @@ def _discount_delay(context: ApplyContext, row: Schedule) -> Schedule:
 
     At most LATE_MS is discounted, and only while no run waits, so that a stuck run cannot collect a queue.
     """
-    is_late = context.now_ms > row.wake_ms + PUNCTUAL_MS
+    is_late = context.now_ms > row.wake_ms + ON_TIME_MS_MAX
     if not (is_late and row.spec.overlap is c.Overlap.SKIP and row.running and row.running_since_ms) or row.waiting:
         return row
     held_up_ms = max(0, min(context.now_ms - row.done_ms - delay_of(row), LATE_MS))
@@ -200,7 +200,7 @@ def _defers(context: ApplyContext, row: Schedule, due_ms: int, next_ms: int) -> 
     """Return whether a regular run waits for the active run, whatever the overlap policy says."""
     if not row.running:
         return False
-    elapsed_ms = context.now_ms - row.running_since_ms + PUNCTUAL_MS
+    elapsed_ms = context.now_ms - row.running_since_ms + ON_TIME_MS_MAX
     if row.spec.overlap is c.Overlap.CANCEL:
         # Even a backfill run is cancelled after about one interval, because some runs end in no other way.
         interval_ms = due_ms - row.last_due_ms if next_ms == 0 else min(due_ms - row.last_due_ms, next_ms - due_ms)

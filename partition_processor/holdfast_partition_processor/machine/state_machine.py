@@ -27,7 +27,7 @@ from holdfast_partition_processor.machine.invocation.calls import apply_attach, 
 from holdfast_partition_processor.machine.invocation.lifecycle import (
     apply_limit_taken,
     apply_timer_fired,
-    apply_withdraw,
+    apply_withdraw_attempt,
 )
 from holdfast_partition_processor.machine.invocation.operations import (
     apply_edit_state,
@@ -40,16 +40,16 @@ from holdfast_partition_processor.machine.invocation.restart import apply_restar
 from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_notify
 from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
 from holdfast_partition_processor.machine.limits.permits import (
-    apply_change,
-    apply_leave,
-    apply_retain,
-    apply_take,
-    serve,
+    apply_change_limit,
+    apply_leave_limit,
+    apply_retain_permit,
+    apply_take_limit,
+    serve_freed_limits,
 )
-from holdfast_partition_processor.machine.limits.queued_calls import apply_find, apply_found
-from holdfast_partition_processor.machine.limits.retained_permits import apply_release
+from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
+from holdfast_partition_processor.machine.limits.retained_permits import apply_release_permits
 from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
-from holdfast_partition_processor.machine.limits.step_permits import apply_taken
+from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
@@ -94,7 +94,7 @@ class StateMachine:
                 if queue:
                     self._deliver(context)
         while context.freed:
-            serve(context)
+            serve_freed_limits(context)
             self._deliver(context)
         return context.actions
 
@@ -132,17 +132,17 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.ScheduleFired: apply_schedule_fired,
     c.RunSchedule: apply_run_schedule,
     c.PauseSchedule: apply_pause_schedule,
-    c.TakeLimit: apply_take,
-    c.LimitTaken: lambda context, taken: (apply_taken if taken.step else apply_limit_taken)(context, taken),
-    c.LeaveLimit: apply_leave,
+    c.TakeLimit: apply_take_limit,
+    c.LimitTaken: lambda context, taken: (apply_step_limit_taken if taken.step else apply_limit_taken)(context, taken),
+    c.LeaveLimit: apply_leave_limit,
     c.SetLimitRule: apply_set_limit_rule,
-    c.ChangeLimit: apply_change,
+    c.ChangeLimit: apply_change_limit,
     c.UpdateLimitRules: apply_update_rules,
-    c.WithdrawAttempt: apply_withdraw,
-    c.FindQueuedCall: apply_find,
-    c.QueuedCallFound: apply_found,
-    c.RetainPermit: apply_retain,
-    c.ReleasePermits: apply_release,
+    c.WithdrawAttempt: apply_withdraw_attempt,
+    c.FindQueuedCall: apply_find_queued_call,
+    c.QueuedCallFound: apply_queued_call_found,
+    c.RetainPermit: apply_retain_permit,
+    c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
 }
 assert set(_APPLY) | set(get_args(c.Many)) == set(get_args(c.Command)), "each command is applied"

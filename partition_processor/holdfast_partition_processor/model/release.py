@@ -106,7 +106,7 @@ def _frame_format(frame: c.StoredFrame) -> int:
 
 
 def _sets_expiring_state(frame: c.StoredFrame) -> bool:
-    """The frame is parsed only if it contains the bytes of the field's tag."""
+    """Return whether the frame sets state with a time to live. It is parsed only if it contains that field's tag."""
     return (
         frame.type == M.SET_STATE
         and _KEPT_MS_TAG in frame.body

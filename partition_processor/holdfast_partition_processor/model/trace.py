@@ -65,8 +65,8 @@ def _header(name: str, value: str) -> bytes:
 
 
 _PARENT_BYTES = 55
-_BEGINNING = _header(TRACEPARENT, "0" * _PARENT_BYTES)[:-_PARENT_BYTES]
-_FIRST_BYTES = len(_BEGINNING) + _PARENT_BYTES
+_TRACEPARENT_PREFIX = _header(TRACEPARENT, "0" * _PARENT_BYTES)[:-_PARENT_BYTES]
+_FIRST_BYTES = len(_TRACEPARENT_PREFIX) + _PARENT_BYTES
 _NAME, _STATE = TRACEPARENT.encode(), TRACESTATE.encode()
 _STATE_WITHIN = 8 + len(_STATE)
 """The name of the tracestate header, with the tags and lengths before it, fits into this many bytes."""
@@ -74,13 +74,13 @@ _STATE_WITHIN = 8 + len(_STATE)
 
 def context_headers(context: TraceContext) -> bytes:
     """Return the encoded headers that start the input of an invocation whose parent span is ``context``."""
-    first = _BEGINNING + context.traceparent.encode()
+    first = _TRACEPARENT_PREFIX + context.traceparent.encode()
     return first + _header(TRACESTATE, context.state) if context.state else first
 
 
 def context_of(journal: bytes) -> TraceContext | None:
     """Return the trace context in the Input frame at the start of ``journal``, or None if there is none."""
-    if not journal.startswith(_BEGINNING, HEADER_BYTES):
+    if not journal.startswith(_TRACEPARENT_PREFIX, HEADER_BYTES):
         return None
     end = HEADER_BYTES + _FIRST_BYTES
     state = ""

@@ -12,7 +12,7 @@ from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.simulation.history import History, Milestones
 from holdfast_log.types import LogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.calls import SENT_AGAIN
+from holdfast_partition_processor.machine.invocation.calls import DUPLICATE_REQUEST
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
     CallHead,
@@ -123,7 +123,7 @@ class Client:
 
     def accepted(self, reply: Reply) -> None:
         self._history.note(f"call {self.call.number}: {reply.outcome.value}")
-        if reply.outcome is Outcome.PREVIOUSLY_ACCEPTED or reply.detail == SENT_AGAIN:
+        if reply.outcome is Outcome.PREVIOUSLY_ACCEPTED or reply.detail == DUPLICATE_REQUEST:
             self.milestones.reach("asked again after it was accepted")
 
     def finished(self, result: InvocationCompleted) -> None:

@@ -68,8 +68,8 @@ class SimulatedCluster:
     def reset_network_faults(self) -> None:
         """Reset the rates of message loss, duplication and reordering to those of the settings."""
         settings = self.plan.settings
-        self.network_faults.loss, self.network_faults.doubling = settings.loss, settings.doubling
-        self.network_faults.overtaking = settings.overtaking
+        self.network_faults.loss, self.network_faults.duplication = settings.loss, settings.duplication
+        self.network_faults.reordering = settings.reordering
 
     def heal_all(self) -> None:
         """Heal all network partitions and disk faults, and start every node."""

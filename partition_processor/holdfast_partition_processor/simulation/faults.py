@@ -20,10 +20,10 @@ def inject(fault: p.Fault, cluster: SimulatedCluster, lost_disks: LostDisks) -> 
             _cut(fault, cluster)
         case p.BadNetwork():
             network_faults = cluster.network_faults
-            network_faults.loss, network_faults.doubling, network_faults.overtaking = (
+            network_faults.loss, network_faults.duplication, network_faults.reordering = (
                 fault.loss,
-                fault.doubling,
-                fault.overtaking,
+                fault.duplication,
+                fault.reordering,
             )
             cluster.time.call_later(fault.seconds, cluster.reset_network_faults)
         case _:

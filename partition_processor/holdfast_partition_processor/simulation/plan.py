@@ -35,8 +35,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of initial voters, which are the first nodes. The others join through membership changes."""
 
     loss: float = 0.0
-    doubling: float = 0.0
-    overtaking: float = 0.0
+    duplication: float = msgspec.field(default=0.0, name="doubling")  # Saved plans use these two names.
+    reordering: float = msgspec.field(default=0.0, name="overtaking")
     tick_seconds: float = 0.05
     election_ticks: int = 10
     append_bytes_max: int = 1 << 20
@@ -240,8 +240,8 @@ class BadNetwork(msgspec.Struct, frozen=True, omit_defaults=True, tag="bad_netwo
     at: float
     seconds: float
     loss: float = 0.0
-    doubling: float = 0.0
-    overtaking: float = 0.0
+    duplication: float = msgspec.field(default=0.0, name="doubling")  # Saved plans use these two names.
+    reordering: float = msgspec.field(default=0.0, name="overtaking")
 
 
 class Rot(msgspec.Struct, frozen=True, omit_defaults=True, tag="rot"):

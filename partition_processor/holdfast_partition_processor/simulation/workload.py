@@ -10,7 +10,7 @@ from holdfast_log.node.replica import Replica
 from holdfast_log.public.errors import NotReady, OffsetTrimmed
 from holdfast_log.public.public_log import PublicLog
 from holdfast_log.public.reader import LogReader
-from holdfast_log.simulation.ledger import AskLog, Producer
+from holdfast_log.simulation.ledger import LogRequest, Producer
 from holdfast_log.types import LogError
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.client import Client, Request, edit_state, operate
@@ -97,25 +97,27 @@ class Workload:
     # ------------------------------------------------------------ sending requests to nodes
 
     def ask(self, partition: int, ask: Request) -> None:
-        leading = [node for node in self._up() if node.processors[partition].is_leading]
+        leading = [node for node in self._running_nodes() if node.processors[partition].is_leading]
         node = self._choose(leading)
         if node is not None:
-            self._visit(node, lambda: ask(node.processors[partition]))
+            self._run_on_node(node, lambda: ask(node.processors[partition]))
 
-    def ask_log(self, ask: AskLog) -> None:
-        leading = [node for node in self._up() if node.components is not None and node.components.public_log.serves]
+    def ask_log(self, ask: LogRequest) -> None:
+        leading = [
+            node for node in self._running_nodes() if node.components is not None and node.components.public_log.serves
+        ]
         node = self._choose(leading)
         if node is not None:
-            self._visit_log(node, ask)
+            self._run_on_log(node, ask)
 
-    def _visit_log(self, node: SimulatedNode, ask: AskLog) -> None:
+    def _run_on_log(self, node: SimulatedNode, ask: LogRequest) -> None:
         def visit() -> None:
             assert node.components is not None
             ask(node.components.public_log)
 
-        self._visit(node, visit)
+        self._run_on_node(node, visit)
 
-    def _visit(self, node: SimulatedNode, visit: Callable[[], None]) -> None:
+    def _run_on_node(self, node: SimulatedNode, visit: Callable[[], None]) -> None:
         """Run ``visit`` in the node's process after a network delay, unless the process ends first."""
         process = node.process
         if process is None:
@@ -128,12 +130,12 @@ class Workload:
 
         self._env.time.call_later(seconds, lambda: process.run(arrive))
 
-    def _up(self) -> list[SimulatedNode]:
+    def _running_nodes(self) -> list[SimulatedNode]:
         return [node for node in self._cluster.nodes if node.components is not None]
 
     def _choose(self, leading: list[SimulatedNode]) -> SimulatedNode | None:
         """Choose the leader most of the time, and otherwise a random node, as a client with stale routing would."""
-        up = self._up()
+        up = self._running_nodes()
         if leading and self._rng.random() < 0.8:
             return leading[-1]
         return self._rng.choice(up) if up else None
@@ -165,7 +167,7 @@ class Workload:
             except LogError:
                 return  # no leader is known
 
-        self._visit_log(node, ask)
+        self._run_on_log(node, ask)
 
     async def _read_records(self, log: PublicLog) -> None:
         offset = log.state.first_offset
@@ -181,7 +183,7 @@ class Workload:
     # ------------------------------------------------------------ groups
 
     def _at_leader(self, group: int) -> tuple[SimulatedNode, Replica] | None:
-        for node in self._up():
+        for node in self._running_nodes():
             assert node.components is not None
             replica = node.components.log.group(group)
             if replica.is_leader:
@@ -208,7 +210,7 @@ class Workload:
             self._env.milestones.reach("membership changes")
             _changed(node, replica)
 
-        self._visit(node, change)
+        self._run_on_node(node, change)
 
     def _move(self, work: p.MoveLeader) -> None:
         found = self._at_leader(self._group(work.group))
@@ -224,7 +226,7 @@ class Workload:
             self._env.milestones.reach("leadership is moved")
             _changed(node, replica)
 
-        self._visit(node, move)
+        self._run_on_node(node, move)
 
 
 def _changed(node: SimulatedNode, replica: Replica) -> None:

@@ -92,7 +92,7 @@ class World:
             self._run_until(self.plan.seconds)
             if not self._refused():
                 self._heal()
-                self._come_to_rest()
+                self._wait_until_idle()
                 self._lose_all_power()
         except Violation as violation:
             # The disk may have been damaged at the very end of the storm.
@@ -132,7 +132,7 @@ class World:
         self.cluster.endpoint.restart()
         self.cluster.heal_all()
 
-    def _come_to_rest(self) -> None:
+    def _wait_until_idle(self) -> None:
         self._until(self._at_rest, "after the storm")
         self.env.services.check_at_rest()
         self._compare_tables()

@@ -51,7 +51,7 @@ class Owners:
         self._invocations = invocations
         self._stored: dict[bytes, bytes | None] = {}
         self._changed = {
-            id: (_dated(id, row), row.incarnation > since and not row.checkpoints)
+            id: (_time_ordered_key(id, row), row.incarnation > since and not row.checkpoints)
             for id, row in changed.items()
             if row is not TOMBSTONE
         }
@@ -60,7 +60,7 @@ class Owners:
         """Return the group of the invocation that the file has under this sortable id, if it has one."""
         if id not in self._stored:
             row = self._invocations.get(self._writer, b"", id)
-            self._stored[id] = None if row is None else _dated(id, row)
+            self._stored[id] = None if row is None else _time_ordered_key(id, row)
         return self._stored[id]
 
     def current(self, id: bytes) -> tuple[bytes, bool]:
@@ -112,20 +112,20 @@ class ChunkedTable:
             for group, row in invocations:
                 if not group.startswith(prefix):
                     return
-                if self._chunks.page(reader, _dated(group, row.decode()), b"", 1)[0]:
+                if self._chunks.page(reader, _time_ordered_key(group, row.decode()), b"", 1)[0]:
                     yield group
                 start = group + b"\x00"
 
     def rows_by_group(self, reader: Any) -> Iterator[tuple[bytes, Iterator[tuple[bytes, Any]]]]:
         """Yield the group and the rows, perhaps none, of each invocation. It is faster than `groups` with `rows`."""
         for group, row in self._invocations.rows(reader, b"", b""):
-            chunks = self._chunks.rows(reader, _dated(group, row), b"")
+            chunks = self._chunks.rows(reader, _time_ordered_key(group, row), b"")
             yield group, chain.from_iterable(sorted(chunk.items()) for _, chunk in chunks)
 
     def _stored_group(self, reader: Any, group: bytes) -> bytes | None:
         """Return the group of the chunks of the invocation that the file has under this id, if it has one."""
         row = self._invocations.get(reader, b"", group)
-        return None if row is None else _dated(group, row)
+        return None if row is None else _time_ordered_key(group, row)
 
     def _chunk_at(self, reader: Any, dated: bytes, sub: bytes) -> tuple[bytes | None, Rows]:
         """Return the key and rows of the chunk whose range has ``sub``, or None and no rows after the last chunk."""
@@ -184,5 +184,5 @@ class ChunkedTable:
         return chunks
 
 
-def _dated(group: bytes, row: Invocation) -> bytes:
+def _time_ordered_key(group: bytes, row: Invocation) -> bytes:
     return row.created_ms.to_bytes(8, "big") + group

@@ -29,15 +29,15 @@ _HASH_BYTES = 16
 
 GROUP_BYTES_MAX = 240
 """Longest escaped group that a key holds in full."""
-GROUP_BEGIN_BYTES = 112
+GROUP_PREFIX_BYTES = 112
 """The part of a longer group that a key holds. Escaping at most doubles it."""
 SUB_BYTES_MAX = 255
-SUB_BEGIN_BYTES = 240
+SUB_PREFIX_BYTES = 240
 """With its hash, a long sub takes 256 bytes of the key. No plain sub does, so the length tells them apart."""
 
 CHECKSUM_BYTES = 4
 
-assert GROUP_BYTES_MAX + 2 + SUB_BEGIN_BYTES + _HASH_BYTES <= 511, "the limit of LMDB"
+assert GROUP_BYTES_MAX + 2 + SUB_PREFIX_BYTES + _HASH_BYTES <= 511, "the limit of LMDB"
 
 
 class ChecksumMismatch(Exception):
@@ -54,7 +54,7 @@ def group_prefix(group: bytes) -> bytes:
 
 def group_seek(group: bytes) -> bytes:
     """Return a lower bound for the keys of ``group`` and of all later groups."""
-    return group[:GROUP_BEGIN_BYTES].replace(b"\x00", b"\x00\xff")
+    return group[:GROUP_PREFIX_BYTES].replace(b"\x00", b"\x00\xff")
 
 
 def after_group(prefix: bytes) -> bytes:
@@ -65,7 +65,7 @@ def after_group(prefix: bytes) -> bytes:
 
 
 def sub_in_key(sub: bytes) -> bytes:
-    return sub if len(sub) <= SUB_BYTES_MAX else sub[:SUB_BEGIN_BYTES] + _hash(sub)
+    return sub if len(sub) <= SUB_BYTES_MAX else sub[:SUB_PREFIX_BYTES] + _hash(sub)
 
 
 def group_in_key(key: bytes) -> tuple[bytes, bool]:
@@ -82,7 +82,7 @@ def group_in_key(key: bytes) -> tuple[bytes, bool]:
 
 def value_has_names(key: bytes) -> bool:
     """Return whether the value of ``key`` starts with the group and sub, because one was too long for the key."""
-    if len(key) <= GROUP_BEGIN_BYTES:
+    if len(key) <= GROUP_PREFIX_BYTES:
         return False
     group, hashed = group_in_key(key)
     return hashed or len(key) - len(group_prefix(group)) > SUB_BYTES_MAX

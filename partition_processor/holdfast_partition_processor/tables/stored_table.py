@@ -112,9 +112,9 @@ class StoredTable:
         """Return a group's next (sub, encoded row) pairs from ``start`` on, and whether more may follow."""
         prefix = rf.group_prefix(group)
         begin = len(prefix)
-        if len(start) < rf.SUB_BEGIN_BYTES:
+        if len(start) < rf.SUB_PREFIX_BYTES:
             batch, more = self._read_batch(reader(), prefix, prefix + start, rows_max)
-            if max([len(key) for key, _ in batch], default=0) < begin + rf.SUB_BEGIN_BYTES:
+            if max([len(key) for key, _ in batch], default=0) < begin + rf.SUB_PREFIX_BYTES:
                 hashed = rf.group_is_hashed(group)
                 return [(key[begin:], StoredRow(self, key, value, hashed)) for key, value in batch], more
         rows: list[tuple[bytes, StoredRow]] = []
@@ -131,10 +131,10 @@ class StoredTable:
         prefix = rf.group_prefix(group)
         hashed = rf.group_is_hashed(group)
         cluster: list[tuple[bytes, StoredRow]] = []
-        for key, value in self._batches(reader, prefix, prefix + start[: rf.SUB_BEGIN_BYTES]):
+        for key, value in self._batches(reader, prefix, prefix + start[: rf.SUB_PREFIX_BYTES]):
             sub = key[len(prefix) :]
             row = StoredRow(self, key, value, hashed)
-            if len(sub) < rf.SUB_BEGIN_BYTES:
+            if len(sub) < rf.SUB_PREFIX_BYTES:
                 if cluster:
                     yield from sorted(cluster, key=_first)
                     cluster = []
@@ -143,7 +143,7 @@ class StoredTable:
             if len(sub) > rf.SUB_BYTES_MAX:
                 row.is_long = True
                 sub = rf.split_long(self._checked(key, value))[1]
-            if cluster and cluster[-1][0][: rf.SUB_BEGIN_BYTES] != sub[: rf.SUB_BEGIN_BYTES]:
+            if cluster and cluster[-1][0][: rf.SUB_PREFIX_BYTES] != sub[: rf.SUB_PREFIX_BYTES]:
                 yield from sorted(cluster, key=_first)
                 cluster = []
             if sub >= start:
@@ -159,14 +159,14 @@ class StoredTable:
         begin = len(prefix)
         decode = self._decode if type is None else msgspec.msgpack.Decoder(type).decode
         crc32c, from_bytes = google_crc32c.value, int.from_bytes
-        if rf.group_is_hashed(group) or len(start) >= rf.SUB_BEGIN_BYTES:
+        if rf.group_is_hashed(group) or len(start) >= rf.SUB_PREFIX_BYTES:
             for sub, row in self._scan(lambda: reader, group, start):
                 yield sub, row.decode()
             return
         seek, more = prefix + start, True
         while more:
             batch, more = self._read_batch(reader, prefix, seek, BATCH_ROWS)
-            if max([len(key) for key, _ in batch], default=0) >= begin + rf.SUB_BEGIN_BYTES:
+            if max([len(key) for key, _ in batch], default=0) >= begin + rf.SUB_PREFIX_BYTES:
                 for sub, row in self._scan(lambda: reader, group, seek[begin:]):
                     yield sub, row.decode()
                 return
@@ -295,12 +295,12 @@ class StoredTable:
             if hashed:
                 group = rf.split_long(self._checked(key, value))[0]
             seek = rf.after_group(rf.group_prefix(group))
-            if cluster and cluster[-1][: rf.GROUP_BEGIN_BYTES] != group[: rf.GROUP_BEGIN_BYTES]:
+            if cluster and cluster[-1][: rf.GROUP_PREFIX_BYTES] != group[: rf.GROUP_PREFIX_BYTES]:
                 yield from sorted(cluster)
                 cluster = []
             if group.startswith(prefix) and group >= start:
                 cluster.append(group)
-            if len(group) < rf.GROUP_BEGIN_BYTES:
+            if len(group) < rf.GROUP_PREFIX_BYTES:
                 yield from cluster
                 cluster = []
         yield from sorted(cluster)
@@ -360,7 +360,7 @@ class StoredTable:
         encode, encode_value = self._encode, rf.encode_value
         for group, rows in groups.items():
             prefix = rf.group_prefix(group)
-            hashed = len(group) > rf.GROUP_BEGIN_BYTES and rf.group_is_hashed(group)
+            hashed = len(group) > rf.GROUP_PREFIX_BYTES and rf.group_is_hashed(group)
             for sub, row in rows.items():
                 is_long = len(sub) > rf.SUB_BYTES_MAX
                 key = prefix + (rf.sub_in_key(sub) if is_long else sub)

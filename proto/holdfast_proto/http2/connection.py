@@ -53,9 +53,9 @@ STREAMS_BEFORE_SETTINGS = 100
 """Maximum number of streams that a client opens before it has received the server's limit."""
 CONTROL_FRAMES_MAX = 2_000
 """Maximum backlog of frames that cause work but carry no data: pings, settings, and resets of the peer's own streams.
-Each read forgives `CONTROL_FRAMES_FORGIVEN` of them, so only a flood reaches the limit.
+Each read forgives `CONTROL_FRAMES_REFUND` of them, so only a flood reaches the limit.
 """
-CONTROL_FRAMES_FORGIVEN = 20
+CONTROL_FRAMES_REFUND = 20
 OUTGOING_BYTES_MAX = 1024 * 1024
 """Maximum body bytes in one `take`, so that other connections and callbacks can run in between."""
 GOAWAY_TEXT_BYTES_MAX = 200
@@ -521,7 +521,7 @@ class Connection:
             self._parts.clear()
             self._missing = 0
         if self._controls and self.piece_bytes_max:  # A peer that does not read our replies is not forgiven.
-            self._controls = max(0, self._controls - CONTROL_FRAMES_FORGIVEN)
+            self._controls = max(0, self._controls - CONTROL_FRAMES_REFUND)
         try:
             self._read(data, position)
         except _ConnectionError as error:

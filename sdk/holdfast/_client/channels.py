@@ -12,7 +12,7 @@ import grpc.aio
 
 from holdfast._client.credentials import SYSTEM, Credentials
 from holdfast._client.forked_channel import HTTPS_PORT, forked_channel
-from holdfast._client.forks import grpc_works_here
+from holdfast._client.forks import can_use_grpcio
 from holdfast_proto import text
 
 
@@ -55,7 +55,7 @@ def prepared_channel(
     roots = None if ca in (None, SYSTEM) else text.read(text.file_path(ca))
 
     def opened() -> grpc.aio.Channel:
-        if not grpc_works_here():
+        if not can_use_grpcio():
             return cast("grpc.aio.Channel", forked_channel(target, options, roots, secure=ca is not None))
         if ca is None:
             return grpc.aio.insecure_channel(target, options=options)

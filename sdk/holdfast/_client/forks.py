@@ -61,12 +61,12 @@ class Origin:
         self._pid = os.getpid()
 
     @property
-    def is_here(self) -> bool:
+    def is_current_process(self) -> bool:
         return self._pid == os.getpid()
 
     def check(self, what: str) -> None:
         """Raise RuntimeError if the current process is a fork of the original one."""
-        if not self.is_here:
+        if not self.is_current_process:
             raise RuntimeError(
                 f"{what} was connected in another process (pid {self._pid}), from which this one was forked, and "
                 "connections do not survive a fork. Create a new client in this process, or use it only after the fork"
@@ -76,7 +76,7 @@ class Origin:
 _first: Origin | None = None
 
 
-def grpc_works_here() -> bool:
+def can_use_grpcio() -> bool:
     """Return whether grpcio can be used in this process. Call it before each use.
 
     grpcio has process-wide threads and locks, which a fork leaves in an inconsistent state. So it works only in the
@@ -85,4 +85,4 @@ def grpc_works_here() -> bool:
     global _first
     if _first is None:
         _first = Origin()
-    return _first.is_here
+    return _first.is_current_process

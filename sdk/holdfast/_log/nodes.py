@@ -155,7 +155,7 @@ class LogNodes:
 
     @property
     def is_inherited(self) -> bool:
-        return self._origin is not None and not self._origin.is_here
+        return self._origin is not None and not self._origin.is_current_process
 
     async def close(self) -> None:
         self._closed = True

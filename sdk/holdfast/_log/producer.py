@@ -210,7 +210,7 @@ class LogProducer:
             self._refuse_large(refusal.details, error)
         elif refusal.kind == "unknown_producer" and not self._named:
             # Groups that were sent only once are not in the log, and continue under a fresh id.
-            self._fail_some(lambda group: group.attempts > 1, ProducerConflict(f"{error}{UNKNOWN}"))
+            self._fail_groups(lambda group: group.attempts > 1, ProducerConflict(f"{error}{UNKNOWN}"))
         else:
             if refusal.kind == "producer_taken":
                 self._taken = error
@@ -232,17 +232,17 @@ class LogProducer:
             return
         why = f"{self._nodes.address} does not answer" if refusal is None else refusal.message
         error = LogUnavailable(f"no answer within {now - oldest.since:.1f} s{UNKNOWN}: {why}")
-        self._fail_some(lambda group: group.attempts > 0 or group.since <= latest, error)
+        self._fail_groups(lambda group: group.attempts > 0 or group.since <= latest, error)
 
     def _give_up(self, error: BaseException) -> None:
         self._queue.rewind()
-        self._fail_some(lambda _: True, error)
+        self._fail_groups(lambda _: True, error)
         waiters, self._position_waiters = self._position_waiters, []
         for waiting in waiters:
             if not waiting.done():
                 waiting.set_exception(error)
 
-    def _fail_some(self, unwanted: Callable[[Group], bool], error: BaseException) -> None:
+    def _fail_groups(self, unwanted: Callable[[Group], bool], error: BaseException) -> None:
         """Fail the matching groups. Their sequences may be in use in the log, so they are not reused under this id."""
         self._queue.remove(unwanted, error)
         if self._named:

@@ -44,7 +44,7 @@ class EngineClock:
     def now_ms(self) -> int:
         return self._wall_ms + int(self.scheduler.now() * 1000)
 
-    def go_to(self, at_ms: int) -> None:
+    def advance_to(self, at_ms: int) -> None:
         """Advance to ``at_ms`` and run the node's events until then. It must not be later than the next due timer."""
         ahead_ms = at_ms - self.now_ms()
         if ahead_ms > 2 * CLOCK_JUMP_DETECTION_MS:

@@ -165,7 +165,7 @@ class EngineDriver:
         due_ms = self._next_ms()
         if due_ms is not None and self._timers_left:
             self._timers_left -= 1
-            self._go_to(due_ms)
+            self._advance_to(due_ms)
         elif due_ms is None:
             self._report_paused()
             self._cancel_idle_timeout()
@@ -180,10 +180,10 @@ class EngineDriver:
         due = [at for at in (self.node.next_ms(), self.clock.next_ms()) if at is not None]
         return min(due, default=None)
 
-    def _go_to(self, at_ms: int) -> None:
+    def _advance_to(self, at_ms: int) -> None:
         self.app.send_heartbeat()
         self._exchange()
-        self.clock.go_to(at_ms)
+        self.clock.advance_to(at_ms)
         self.clock.fire()
         self.wake()
 
@@ -192,9 +192,9 @@ class EngineDriver:
         end_ms = self.clock.now_ms() + duration_ms
         await self.settle()
         while (due_ms := self._next_ms()) is not None and due_ms <= end_ms:
-            self._go_to(due_ms)
+            self._advance_to(due_ms)
             await self.settle()
-        self._go_to(end_ms)
+        self._advance_to(end_ms)
         await self.settle()
 
     async def settle(self) -> None:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_cluster.admin import commands
-from holdfast_cluster.routing.admin_error import InvalidRequest, NoRoom, NotFound, Refused, Unavailable
+from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused, ResourceExhausted, Unavailable
 from holdfast_log.types import LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome
@@ -148,7 +148,7 @@ async def test_an_invocation_in_its_first_attempt_is_counted_once(node: MemoryNo
 
 
 @pytest.mark.parametrize(
-    ("refusal", "expected"), [(NotLeader(0, "node-2"), Unavailable), (LogFull("no space"), NoRoom)]
+    ("refusal", "expected"), [(NotLeader(0, "node-2"), Unavailable), (LogFull("no space"), ResourceExhausted)]
 )
 async def test_errors_of_the_log_become_admin_errors(
     node: MemoryNode, refusal: NotLeader | LogFull, expected: type[Exception]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.admin.cluster.maintenance import held_back_by
+from holdfast_cluster.admin.cluster.maintenance import explain_retained_entries
 from holdfast_proto import admin_pb2 as pb
 
 
@@ -21,4 +21,4 @@ def test_the_reason_for_remaining_entries_is_reported(
     first: int, snapshot: int, last: int, up_to: int, slowest: str, why: str
 ) -> None:
     trimmed = pb.ReplicaTrim(first_index=first, snapshot_index=snapshot, last_index=last)
-    assert held_back_by(trimmed, up_to, slowest) == why
+    assert explain_retained_entries(trimmed, up_to, slowest) == why

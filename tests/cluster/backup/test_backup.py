@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.backup import archiver, snapshot_sources
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import FolderStore, StoreUnavailable
@@ -79,7 +79,7 @@ def site(tmp_path, monkeypatch):
 
 
 async def write(node, name, content=b"x"):
-    await ask(node.processors[0], partial(PutDocument, name, content), seconds_max=60)
+    await submit_command(node.processors[0], partial(PutDocument, name, content), seconds_max=60)
 
 
 async def flush(node):

@@ -26,17 +26,17 @@ WAIT_SECONDS_MAX = 60.0
 def voters(tmp_path: Path) -> Iterator[list[Process]]:
     port = free_ports(3)
     nodes = ",".join(f"n{number}=127.0.0.1:{port + number}" for number in range(3))
-    made = []
+    voters = []
     for number in range(3):
         name = f"n{number}"
         program = [sys.executable, "-m", "tests.cluster.coordination.writing_voter", str(tmp_path / name), name, nodes]
-        made.append(Process(name, program, tmp_path / f"{name}.log"))
+        voters.append(Process(name, program, tmp_path / f"{name}.log"))
     try:
-        for voter in made:
+        for voter in voters:
             voter.start()
-        yield made
+        yield voters
     finally:
-        for voter in made:
+        for voter in voters:
             voter.kill()
 
 

@@ -46,12 +46,12 @@ class Node:
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(router, "LEADERLESS_SECONDS_MAX", 0.05)
     partition = FakePartition()
-    made = Ingress(partition.router(), lambda: CATALOG, lambda: 1_800_000_000_000)
+    node = Ingress(partition.router(), lambda: CATALOG, lambda: 1_800_000_000_000)
     partition.several_nodes()
-    server = HttpServer("test", IngressHttp(made), HttpLimits())
+    server = HttpServer("test", IngressHttp(node), HttpLimits())
     await server.start("127.0.0.1", 0)
     yield Node(partition, server.port)
-    made.close()
+    node.close()
     await server.close(0)
 
 

@@ -93,9 +93,9 @@ class Client:
 
 @pytest.fixture
 async def client(server: HttpServer) -> AsyncIterator[Client]:
-    made = Client(*await asyncio.open_connection("127.0.0.1", server.port))
-    yield made
-    await made.close()
+    client = Client(*await asyncio.open_connection("127.0.0.1", server.port))
+    yield client
+    await client.close()
 
 
 async def test_an_ordinary_client_can_make_many_concurrent_requests(handler: ScriptedHandler) -> None:

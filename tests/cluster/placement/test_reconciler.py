@@ -40,7 +40,7 @@ def test_the_founders_share_the_leadership(found: Found) -> None:
     world.settle()
     assert led(world) == {"a": 2, "b": 2, "c": 2}
     world.cluster.run(1)
-    assert all(not reconciler.going_on for reconciler in world.reconcilers.values())
+    assert all(not reconciler.current_steps for reconciler in world.reconcilers.values())
     world.check()
 
 

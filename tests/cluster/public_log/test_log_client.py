@@ -42,14 +42,14 @@ class Frozen(LogServicer):
 
 @pytest.fixture
 async def site() -> AsyncIterator[Site]:
-    async with serving(options=PublicLogOptions(record_bytes_max=1_000_000)) as made:
-        yield made
+    async with serving(options=PublicLogOptions(record_bytes_max=1_000_000)) as site:
+        yield site
 
 
 @pytest.fixture
 async def client(site: Site) -> AsyncIterator[LogClient]:
-    async with LogClient(site.address) as made:
-        yield made
+    async with LogClient(site.address) as client:
+        yield client
 
 
 async def contents(client: LogClient) -> list[bytes]:

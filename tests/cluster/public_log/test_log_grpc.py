@@ -21,8 +21,8 @@ Code = grpc.StatusCode
 
 @pytest.fixture
 async def site() -> AsyncIterator[Site]:
-    async with serving(options=PublicLogOptions(record_bytes_max=1_000_000)) as made:
-        yield made
+    async with serving(options=PublicLogOptions(record_bytes_max=1_000_000)) as site:
+        yield site
 
 
 def places(response: pb.AppendResponse) -> list[tuple[int, int, int]]:

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from holdfast_cluster.admin.node_requests import NodeRequests
-from holdfast_cluster.routing.admin_error import AdminError, NoRoom, Unavailable
+from holdfast_cluster.routing.admin_error import AdminError, ResourceExhausted, Unavailable
 from holdfast_cluster.routing.links import Channel, Links
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.scheduler import LoopScheduler
@@ -26,7 +26,7 @@ class RecordingHandler:
         self.methods.append(method)
         match method:
             case "Full":
-                raise NoRoom("the disk is full")
+                raise ResourceExhausted("the disk is full")
             case "Broken":
                 raise ValueError(request)
             case "Slow":
@@ -37,13 +37,13 @@ class RecordingHandler:
 @pytest.fixture
 async def links() -> AsyncIterator[dict[str, Links]]:
     network = MemoryNetwork(LoopScheduler())
-    made = {name: Links(network.transport("c", name), name) for name in "ab"}
+    links = {name: Links(network.transport("c", name), name) for name in "ab"}
     for name, other in ("ab", "ba"):
-        made[name].connect(other, other)
-        made[name].start(b"disk")
-    await until(lambda: all(each.connected for each in made.values()))
-    yield made
-    for each in made.values():
+        links[name].connect(other, other)
+        links[name].start(b"disk")
+    await until(lambda: all(each.connected for each in links.values()))
+    yield links
+    for each in links.values():
         await each.close()
 
 

@@ -72,10 +72,10 @@ class Pair:
 
 @pytest.fixture(params=["memory", "grpc", "tcp"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
-    made = Pair(request.param)
-    await made.start()
-    yield made
-    await made.close(*made.links)
+    pair = Pair(request.param)
+    await pair.start()
+    yield pair
+    await pair.close(*pair.links)
 
 
 async def test_payloads_arrive_in_order_at_the_receiver_of_their_channel(pair: Pair) -> None:

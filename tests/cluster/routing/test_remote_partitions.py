@@ -105,9 +105,9 @@ class Client(Request):
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[Nodes]:
-    made = Nodes()
-    yield made
-    for links in made.links.values():
+    nodes = Nodes()
+    yield nodes
+    for links in nodes.links.values():
         await links.close()
 
 

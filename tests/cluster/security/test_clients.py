@@ -70,9 +70,9 @@ def guarded(node_and_app: RealNode) -> Iterator[Guarded]:
         options = [part for setting in settings for part in ("--set", f"security.{setting}")]
         node = start_node(directory, "--set", "listen.host=0.0.0.0", *options)
         try:
-            made = Guarded(node, files, tokens, by_role)
-            assert made.cli("operator", "deployments", "register", node_and_app.app_address).code == 0
-            yield made
+            guarded = Guarded(node, files, tokens, by_role)
+            assert guarded.cli("operator", "deployments", "register", node_and_app.app_address).code == 0
+            yield guarded
             log = node.process.log.read_text()
             assert not [token for token in by_role.values() if token in log], "tokens are never logged"
         finally:

@@ -344,9 +344,9 @@ TO_POSTGRES = {
 
 @pytest.fixture(scope="module")
 def twins():
-    made = Twins(**TABLES)
-    yield made
-    made.plain.close()
+    twins = Twins(**TABLES)
+    yield twins
+    twins.plain.close()
 
 
 @pytest.fixture(scope="module")

@@ -410,9 +410,9 @@ def twins():
         for row in invocations
         if row["attributes"]
     ]
-    made = Twins(sys_invocation=invocations, state=state, sys_logs=logs, sys_attributes=attributes)
-    yield made
-    made.plain.close()
+    twins = Twins(sys_invocation=invocations, state=state, sys_logs=logs, sys_attributes=attributes)
+    yield twins
+    twins.plain.close()
 
 
 @pytest.mark.parametrize(

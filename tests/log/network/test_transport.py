@@ -98,23 +98,23 @@ class Net:
 
 @pytest.fixture(params=["memory", "grpc", "tcp"])
 async def net(request: pytest.FixtureRequest) -> AsyncIterator[Net]:
-    made = Net(request.param)
-    yield made
-    await made.close()
+    net = Net(request.param)
+    yield net
+    await net.close()
 
 
 @pytest.fixture(params=["grpc", "tcp"])
 async def real_net(request: pytest.FixtureRequest) -> AsyncIterator[Net]:
-    made = Net(request.param)
-    yield made
-    await made.close()
+    real_net = Net(request.param)
+    yield real_net
+    await real_net.close()
 
 
 @pytest.fixture
 async def grpc_net() -> AsyncIterator[Net]:
-    made = Net("grpc")
-    yield made
-    await made.close()
+    grpc_net = Net("grpc")
+    yield grpc_net
+    await grpc_net.close()
 
 
 def beat(sender: str, to: str, commit: int, group: int = 0) -> Parcel:

@@ -35,9 +35,9 @@ from tests.waiting import until
 
 @pytest.fixture
 async def net() -> AsyncIterator[Net]:
-    made = Net("tcp")
-    yield made
-    await made.close()
+    net = Net("tcp")
+    yield net
+    await net.close()
 
 
 def frame(batch: fabric_pb2.Batch) -> bytes:

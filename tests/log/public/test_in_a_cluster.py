@@ -127,9 +127,9 @@ class Cluster:
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    made = Cluster()
-    yield made
-    assert not made.failures
+    cluster = Cluster()
+    yield cluster
+    assert not cluster.failures
 
 
 def test_all_replicas_can_be_read(cluster: Cluster) -> None:

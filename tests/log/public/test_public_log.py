@@ -39,9 +39,9 @@ def contents(world: World, replica: int = 0) -> list[bytes]:
 
 @pytest.fixture
 def world() -> World:
-    made = World()
-    made.lead()
-    return made
+    world = World()
+    world.lead()
+    return world
 
 
 @pytest.fixture

@@ -258,7 +258,7 @@ def test_a_broken_connection_shortens_the_timeout_until_the_leader_makes_contact
     timer = ElectionTimer(10, random.Random(1))
     timer.leader_contacted()
     assert timer.in_contact
-    timer.hurry(3)
+    timer.expire_soon(3)
     assert not timer.in_contact
     assert ticks_until_due(timer) <= 3
     timer.leader_contacted()

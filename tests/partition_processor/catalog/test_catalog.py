@@ -100,7 +100,7 @@ def test_operator_overrides_take_precedence_over_options_in_code() -> None:
 
 def test_the_most_specific_state_option_replaces_the_inherited_eager_keys() -> None:
     def sent(of_service: HandlerOptions, of_handler: HandlerOptions, by_operator: HandlerOptions) -> Any:
-        built = handler("add", HandlerType.EXCLUSIVE, **cat.options_set(of_handler))
+        built = handler("add", HandlerType.EXCLUSIVE, **cat.explicit_options(of_handler))
         service = Service("cart", ServiceType.VIRTUAL_OBJECT, (built,), of_service)
         catalog = cat.Catalog.of([deployed("dp_1", service)], overrides={"cart": by_operator})
         return catalog.resolve("cart", "add").settings.state_sent
@@ -253,20 +253,20 @@ def test_a_changed_service_type_needs_breaking() -> None:
 @pytest.mark.parametrize(("low", "high"), [(1, 5), (7, 9)])
 def test_an_endpoint_without_a_supported_protocol_version_is_refused(low: int, high: int) -> None:
     found = FakeManifest((GREETER,), min_protocol_version=low, max_protocol_version=high)
-    with pytest.raises(IncompatibleDeployment, match=f"speaks service protocol {low} to {high}, this node speaks 6"):
+    with pytest.raises(IncompatibleDeployment, match=f"supports service protocol {low} to {high}, .* supports 6"):
         plan_registration(CATALOG, found, "h:1", "dp_2", 77)
 
 
 def test_settings_shared_by_many_deployments_are_computed_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each registration rebuilds the catalog on every node, and blocks the event loop meanwhile."""
     merged: list[HandlerOptions] = []
-    options_set = cat.options_set
+    explicit_options = cat.explicit_options
 
     def counted(options: HandlerOptions) -> dict[str, Any]:
         merged.append(options)
-        return options_set(options)
+        return explicit_options(options)
 
-    monkeypatch.setattr(cat, "options_set", counted)
+    monkeypatch.setattr(cat, "explicit_options", counted)
     eager = HandlerOptions(eager_state=("only here",))
     deployments = [deployed(f"dp_{number}", GREETER, COUNTER, PUBLISH) for number in range(100)]
     catalog = cat.Catalog.of(deployments, overrides={"counter": eager})

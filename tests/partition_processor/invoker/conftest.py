@@ -213,8 +213,8 @@ async def endpoint() -> AsyncIterator[FakeEndpoint]:
 async def bench(endpoint: FakeEndpoint) -> AsyncIterator[Bench]:
     options = SessionOptions(connect_timeout_s=2.0, back_off_initial_s=0.02, back_off_max_s=0.05)
     sessions = EndpointSessions("node-1", options, random.Random(1))
-    made = Bench(endpoint, sessions)
-    yield made
-    for invoker in made.invokers:
+    bench = Bench(endpoint, sessions)
+    yield bench
+    for invoker in bench.invokers:
         invoker.close()
     await sessions.close()

@@ -374,7 +374,7 @@ async def test_ignoring_flow_control_fails_only_that_stream(bench: Bench) -> Non
 @pytest.mark.parametrize(
     ("hello", "expected"),
     [
-        (ep.Hello(session_version=2, stream_credit_bytes=1, session_credit_bytes=1), "speaks session version 2"),
+        (ep.Hello(session_version=2, stream_credit_bytes=1, session_credit_bytes=1), "uses session version 2"),
         (ep.Hello(session_version=1), "gives no credit"),
         (b"garbage \xff\xff", "not a SessionFlush"),
         (ep.SessionFlush(stream_ids=[1], frames=[b""]).SerializeToString(), "no hello"),

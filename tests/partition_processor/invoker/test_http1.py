@@ -43,14 +43,14 @@ class Recorder(Receiver):
 
     def __init__(self, link):
         self.link = link
-        self.had_room = None
+        self.had_capacity = None
 
     def on_head(self, head, ended):
         pass
 
     def on_data(self, data, ended):
         if ended:
-            self.had_room = self.link.has_room
+            self.had_capacity = self.link.has_room
 
 
 def requested():
@@ -77,7 +77,7 @@ def test_reading_pauses_within_a_response_that_is_not_consumed():
 def test_a_connection_that_the_server_closes_is_not_offered_to_the_next_request():
     link, _, receiver = requested()
     link.data_received(response(b"1", connection="close"))
-    assert receiver.had_room is False
+    assert receiver.had_capacity is False
 
 
 @pytest.mark.parametrize("attempt_memory_bytes", [64 * 1024, 512 * 1024, 8 * 1024 * 1024])

@@ -180,9 +180,9 @@ async def bench() -> AsyncIterator[Bench]:
     await server.start()
     options = HttpOptions(connect_timeout_s=2.0, back_off_initial_s=0.02, back_off_max_s=0.05)
     http = HttpEndpoints(HttpEnvironment(cluster="shop", options=options), random.Random(1))
-    made = Bench(server, http)
-    yield made
-    for invoker in made.invokers:
+    bench = Bench(server, http)
+    yield bench
+    for invoker in bench.invokers:
         invoker.close()
     await http.close()
     await server.stop()

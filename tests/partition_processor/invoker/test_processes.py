@@ -111,8 +111,8 @@ async def holds(connection: Connection, seen: Seen) -> None:
 
 @pytest.fixture
 async def pool() -> AsyncIterator[Pool]:
-    async with make_pool() as made:
-        yield made
+    async with make_pool() as pool:
+        yield pool
 
 
 @asynccontextmanager

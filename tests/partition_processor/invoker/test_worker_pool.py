@@ -33,9 +33,9 @@ def opened(pool):
 
 @pytest.fixture
 async def pool():
-    made = WorkerPool("v1", "node-1", Limits())
-    yield made
-    made.close("the test is over")
+    pool = WorkerPool("v1", "node-1", Limits())
+    yield pool
+    pool.close("the test is over")
 
 
 async def test_a_silent_worker_is_avoided_and_then_loses_its_session(pool, monkeypatch):

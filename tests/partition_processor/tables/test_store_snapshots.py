@@ -51,10 +51,10 @@ class Pair:
 
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
-    made = Pair(tmp_path)
-    yield made
-    await made.source.close()
-    await made.target.close()
+    pair = Pair(tmp_path)
+    yield pair
+    await pair.source.close()
+    await pair.target.close()
 
 
 async def fill(store: LmdbStore, index: int, rows: int = 500, mark: bytes = b"") -> None:

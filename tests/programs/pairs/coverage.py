@@ -51,7 +51,9 @@ def _of_state(history: History) -> Iterator[tuple[str, str]]:
             yield read.name, "state expiry"
 
 
-def _of_call(history: History, name: str, call: s.Call, invocation: Invocation, encoded: bytes) -> Iterator[str]:
+def _of_call(
+    history: History, name: str, call: s.ScriptedCall, invocation: Invocation, encoded: bytes
+) -> Iterator[str]:
     attempts = invocation.attempts
     observed = {
         "schedules": "@" in name and attempts,
@@ -71,7 +73,7 @@ def _of_call(history: History, name: str, call: s.Call, invocation: Invocation, 
     return (feature for feature, evidence in observed.items() if evidence)
 
 
-def _ran_beside_its_namesake(history: History, call: s.Call, invocation: Invocation) -> bool:
+def _ran_beside_its_namesake(history: History, call: s.ScriptedCall, invocation: Invocation) -> bool:
     """Whether an object with the same key was busy in another scope, which would otherwise have excluded this call."""
     return call.object is not None and any(
         other.object is not None

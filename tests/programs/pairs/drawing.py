@@ -72,7 +72,7 @@ class _Drawing:
 
     # ------------------------------------------------------------ clients
 
-    def _send(self, second: int, call: s.Call) -> None:
+    def _send(self, second: int, call: s.ScriptedCall) -> None:
         rng, name = self._rng, f"call{self._calls}"
         self._calls += 1
         call = replace(call, name=name, secret=s.secret("input", name))
@@ -96,7 +96,7 @@ class _Drawing:
         if self._sometimes("cancel", 0.35):
             self._plan(second + rng.randrange(rng.choice((4, 16))), s.Cancel(name, kill=rng.random() < 0.2))
 
-    def _with_signals(self, second: int, call: s.Call) -> s.Call:
+    def _with_signals(self, second: int, call: s.ScriptedCall) -> s.ScriptedCall:
         rng = self._rng
         polls = [s.Poll(rng.randint(1, 2), self._work()) for _ in range(self._count("checkpoints", 3))]
         call = replace(call, operations=(*polls, *call.operations, s.Drain()))
@@ -111,9 +111,9 @@ class _Drawing:
         """Many calls of one tenant queue for one limit. Then come a few that are more urgent, or another tenant's."""
         rng, second = self._rng, self._second()
         if self._sometimes("step_limits", 0.6):
-            call = s.Call("", s.JOBS, "free", (s.Work(1, limit=rng.choice((s.BANK, s.DB))),))
+            call = s.ScriptedCall("", s.JOBS, "free", (s.Work(1, limit=rng.choice((s.BANK, s.DB))),))
         else:
-            call = s.Call("", s.JOBS, rng.choice(("declares", "own")), (s.Work(rng.randint(1, 3)),))
+            call = s.ScriptedCall("", s.JOBS, rng.choice(("declares", "own")), (s.Work(rng.randint(1, 3)),))
         call = replace(call, priority=rng.choice(("low", "normal")), tenant="t0")
         for _ in range(rng.randint(8, 14)):
             self._send(second, call)
@@ -122,12 +122,12 @@ class _Drawing:
 
     # ------------------------------------------------------------ programs
 
-    def _call(self, service: str = "", *, is_callee: bool = False) -> s.Call:
+    def _call(self, service: str = "", *, is_callee: bool = False) -> s.ScriptedCall:
         rng = self._rng
         service = service or rng.choice((s.JOBS, s.JOBS, s.ACCOUNTS, s.ACCOUNTS, s.BATCHES))
         handler = "main" if service == s.BATCHES else self._handler(service)
         operations = [each for _ in range(rng.randint(1, 4)) for each in self._operations(service, is_callee)]
-        return s.Call(
+        return s.ScriptedCall(
             "",
             service,
             handler,
@@ -188,7 +188,9 @@ class _Drawing:
         rng = self._rng
         drawn = self._call(rng.choice((s.JOBS, s.ACCOUNTS, s.BATCHES)))
         handler = {"tenant": "declares", "both": "declares"}.get(drawn.handler, drawn.handler)
-        call = s.Call(name, drawn.service, handler, drawn.operations, drawn.key, secret=s.secret("schedule", name))
+        call = s.ScriptedCall(
+            name, drawn.service, handler, drawn.operations, drawn.key, secret=s.secret("schedule", name)
+        )
         every = rng.choice((5, 10, 20))
         return s.Schedule(
             call,

@@ -1,4 +1,4 @@
-"""The app of a scenario: handlers that interpret the operations of a `Call`, and record what they do in the history."""
+"""The app of a scenario: handlers that interpret the operations of a `ScriptedCall`, and record a history."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def name_in(headers: Mapping[str, str]) -> str:
     return f"{headers['holdfast-schedule'].rpartition('/')[2]}@{due:g}"
 
 
-def headers_of(name: str, call: s.Call) -> dict[str, str]:
+def headers_of(name: str, call: s.ScriptedCall) -> dict[str, str]:
     headers = {
         NAME_HEADER: name,
         TENANT_HEADER: call.tenant,
@@ -80,18 +80,18 @@ class App:
                 [service] = [each for each in self.services if each.name == schedule.call.service]
                 service.schedule(self.handler(schedule.call), name=schedule.call.name, **schedule_options(schedule))
 
-    def handler(self, call: s.Call) -> Any:
+    def handler(self, call: s.ScriptedCall) -> Any:
         handler = self._handlers[call.service, call.handler]
         return handler if call.key is None else handler[call.key]
 
     def _define(self, sizes: s.Version) -> list[Any]:
-        async def of_service(ctx: Context, call: s.Call) -> list[Any]:
+        async def of_service(ctx: Context, call: s.ScriptedCall) -> list[Any]:
             return await self._interpret(ctx, call)
 
-        async def of_object(ctx: ObjectContext, call: s.Call) -> list[Any]:
+        async def of_object(ctx: ObjectContext, call: s.ScriptedCall) -> list[Any]:
             return await self._interpret(ctx, call)
 
-        async def main(ctx: WorkflowContext, call: s.Call) -> list[Any]:
+        async def main(ctx: WorkflowContext, call: s.ScriptedCall) -> list[Any]:
             return await self._interpret(ctx, call)
 
         shared: dict[str, Any] = {"retry": RETRY, "inactivity_timeout": self._history.scenario.inactivity_seconds}
@@ -120,7 +120,7 @@ class App:
 
     # ------------------------------------------------------------ the handler
 
-    async def _interpret(self, ctx: Any, call: s.Call) -> list[Any]:
+    async def _interpret(self, ctx: Any, call: s.ScriptedCall) -> list[Any]:
         """Return the name in the input and a result for each operation."""
         name, results = name_in(ctx.headers), list(call.results)
         invocation = self._history.invocations[name]
@@ -188,7 +188,7 @@ class App:
             received.append(await ctx.signal("items", str))
         return received
 
-    async def _invoke(self, ctx: Any, name: str, callee: s.Call) -> Any:
+    async def _invoke(self, ctx: Any, name: str, callee: s.ScriptedCall) -> Any:
         """Return the callee's result, or the code of its failure."""
         call = replace(callee, name=name, secret=s.secret("argument", name))
         try:

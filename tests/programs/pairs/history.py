@@ -135,7 +135,7 @@ class History:
         times = [time for time, action in actions if not schedule or action.schedule == schedule]
         return [Span(start, end) for start, end in zip(times[::2], times[1::2], strict=True)]
 
-    def call(self, name: str) -> s.Call:
+    def call(self, name: str) -> s.ScriptedCall:
         """The call and program that an invocation's name stands for."""
         caller, _, index = name.rpartition("/")
         if caller:
@@ -145,7 +145,7 @@ class History:
         calls = [action.call for _, action in self.done(s.Send)] + [each.call for each in self.scenario.schedules]
         return next(call for call in calls if call.name == name.partition("@")[0])
 
-    def calls(self) -> Iterator[tuple[str, s.Call, Invocation]]:
+    def calls(self) -> Iterator[tuple[str, s.ScriptedCall, Invocation]]:
         for name, invocation in list(self.invocations.items()):
             yield name, self.call(name), invocation
 

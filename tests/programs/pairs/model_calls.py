@@ -29,7 +29,7 @@ def check(history: History) -> Iterator[Violation]:
 Findings = Iterator[tuple[str, str]]
 
 
-def _outcome(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _outcome(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """Every call is one invocation, which ends, and fails only for a reason that a user gave."""
     root = history.invocations[root_of(name)]
     if invocation.started < invocation.accepted + call.delay - INSTANT < math.inf:
@@ -56,7 +56,7 @@ def _cancellations(history: History, name: str) -> int:
     return ordered + any(root.startswith(f"{each.call.name}@") and each.overlap == "cancel" for each in schedules)
 
 
-def _pause(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _pause(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A paused call starts no attempt, unless it is cancelled, or its running attempt is restarted after a crash."""
     for pause in history.pauses():
         if invocation.started < pause.start - INSTANT and not _cancellations(history, name):
@@ -66,7 +66,7 @@ def _pause(history: History, name: str, call: s.Call, invocation: Invocation) ->
                     yield "pause.holds", f"paused at {pause}, it ran at {attempt}"
 
 
-def _expiry(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _expiry(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A call that has not started in time ends with 408, and no other call does."""
     if call.expires_seconds is None:
         return
@@ -80,7 +80,7 @@ def _expiry(history: History, name: str, call: s.Call, invocation: Invocation) -
             yield "expires.spares_started_calls", f"it started at {invocation.started:g} and ended with 408"
 
 
-def _cancellation(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _cancellation(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A cancelled call compensates and gets no further; a killed one runs no more code. A second
     cancellation may interrupt the compensation."""
     root = history.invocations[root_of(name)]
@@ -107,7 +107,7 @@ def _cancellation(history: History, name: str, call: s.Call, invocation: Invocat
         yield "cancel.interrupts", f"cancelled at {invocation.cancelled:g}, it still waited for its step at {late[-1]}"
 
 
-def _results(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _results(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A step's result is that of its last execution, a call's that of its callee, and a sleep lasts."""
     if invocation.results is None:
         return
@@ -135,7 +135,7 @@ def _results(history: History, name: str, call: s.Call, invocation: Invocation) 
             yield "call.results", f"operation {index}, {operation}, gave {result} instead of {expected}"
 
 
-def _signals(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _signals(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """Each signal is received once, in order, whatever checkpoints come between."""
     if invocation.results is None:
         return
@@ -149,7 +149,7 @@ def _signals(history: History, name: str, call: s.Call, invocation: Invocation) 
         yield "signal.is_delivered", f"it was sent {invocation.signals} and received {received}"
 
 
-def _stream(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _stream(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """Every reader gets the handler's items once, and a step's items from the execution that gave its result."""
     if invocation.ended == math.inf:
         return
@@ -174,7 +174,7 @@ def _stream(history: History, name: str, call: s.Call, invocation: Invocation) -
         yield "stream.items", f"{items} instead of {expected}"
 
 
-def _retries(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _retries(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A failed step backs off, and runs as often as its policy says. An absent app uses up no attempts.
     Resuming an invocation retries it at once, and starts its count again."""
     is_cancelled = any(attempt.saw_cancellation for attempt in invocation.attempts)
@@ -202,7 +202,7 @@ def _retries(history: History, name: str, call: s.Call, invocation: Invocation) 
                 yield "retry.max_attempts", f"{executions} executions and {crashes} crashes for {work}"
 
 
-def _versions(history: History, name: str, call: s.Call, invocation: Invocation) -> Findings:
+def _versions(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A call starts, and continues after a checkpoint, with the latest code. In between it stays with its code, unless
     that is replaced in place."""
     replaced = [(time, each.version) for time, each in history.done(s.Deploy) if each.take_over]

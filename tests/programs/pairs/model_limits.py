@@ -53,7 +53,7 @@ class Waiter(Span):
     """A call that has not started, or a step, that lacks nothing but a permit of one limit."""
 
     name: str
-    call: s.Call
+    call: s.ScriptedCall
     is_step: bool
     is_served: bool
 
@@ -270,7 +270,7 @@ def _ready_times(history: History) -> dict[str, float]:
     return ready
 
 
-def _attempts_as_holders(history: History, name: str, call: s.Call, invocation: Invocation) -> Iterator[Holder]:
+def _attempts_as_holders(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Iterator[Holder]:
     """An attempt may have got its permit before it started: from the attempt that ended in the same instant, before
     the node was restarted or the app was killed, or while it waited for another limit."""
     granted = math.inf
@@ -310,7 +310,7 @@ def _abandoned_threads(name: str, invocation: Invocation, attempts: list[Holder]
 
 
 def _add_steps(
-    history: History, usage_of: Callable[[str], Usage], name: str, call: s.Call, invocation: Invocation
+    history: History, usage_of: Callable[[str], Usage], name: str, call: s.ScriptedCall, invocation: Invocation
 ) -> None:
     """A step needs no permit of a limit that its handler holds."""
     for each in invocation.executions:

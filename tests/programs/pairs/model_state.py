@@ -45,7 +45,7 @@ def check(history: History) -> Iterator[Violation]:
             yield Violation("state.expires" if has_expired else "state.is_kept", detail)
 
 
-def _by_object(history: History) -> dict[tuple[str, str], list[tuple[str, s.Call, Invocation]]]:
+def _by_object(history: History) -> dict[tuple[str, str], list[tuple[str, s.ScriptedCall, Invocation]]]:
     """The calls that started, in the order in which they did."""
     calls = defaultdict(list)
     for name, call, invocation in history.calls():

@@ -195,7 +195,7 @@ class _Director:
             self.history.invocations[name].cancelled = self._now()
             await self.rig.client.cancel(ids[name])
 
-    async def _send(self, call: s.Call) -> None:
+    async def _send(self, call: s.ScriptedCall) -> None:
         headers, handler = headers_of(call.name, call), self._app.handler(call)
         if call.scope:
             self._ids[call.name] = await self._send_in_scope(call, headers)
@@ -205,7 +205,7 @@ class _Director:
         self.history.invocations[call.name].ids.add(self._ids[call.name])
         self._readers[call.name] = asyncio.create_task(self._read(self._ids[call.name]))
 
-    async def _send_in_scope(self, call: s.Call, headers: dict[str, str]) -> str:
+    async def _send_in_scope(self, call: s.ScriptedCall, headers: dict[str, str]) -> str:
         """Only the HTTP routes have scopes. They take plain JSON, so the input has no secret."""
         body = self._app.handler(call).encode_input(replace(call, secret=""))
         headers["content-type"] = "application/json"

@@ -89,13 +89,13 @@ class Drain(Operation):
 class Invoke(Operation):
     """Call another handler and wait for its result. The callee's name is completed with that of its caller."""
 
-    callee: Call
+    callee: ScriptedCall
 
 
 AnyOperation = Work | Sleep | Emit | Set | Get | Checkpoint | Poll | Drain | Invoke
 
 
-class Call(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
+class ScriptedCall(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
     """A call and its program. This is also the handler's input, and the argument of its checkpoints."""
 
     name: str
@@ -157,7 +157,7 @@ class Version(Struct, frozen=True):
 class Schedule(Struct, frozen=True):
     """``call.name`` is the schedule's name."""
 
-    call: Call
+    call: ScriptedCall
     every: int
     count: int
     overlap: Literal["skip", "queue", "cancel", "parallel"]
@@ -173,7 +173,7 @@ class Schedule(Struct, frozen=True):
 
 
 class Send(Struct, frozen=True):
-    call: Call
+    call: ScriptedCall
 
 
 class Signal(Struct, frozen=True):

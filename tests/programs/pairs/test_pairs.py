@@ -58,21 +58,21 @@ def violated(history) -> set[str]:
 
 @pytest.mark.parametrize(("size", "expected"), [(2, set()), (1, {"limit.at_once"}), (3, {"limit.uses_its_room"})])
 def test_the_model_accepts_only_the_limit_that_was_in_force(size, expected) -> None:
-    calls = [s.Call(f"call{number}", s.JOBS, "declares", (s.Work(8),), tenant="t0") for number in range(3)]
+    calls = [s.ScriptedCall(f"call{number}", s.JOBS, "declares", (s.Work(8),), tenant="t0") for number in range(3)]
     history = run(scenario_of(*[(1, s.Send(call)) for call in calls]))
     history.scenario = replace(history.scenario, versions=(s.Version(bank=size, own=1),))
     assert violated(history) == expected
 
 
 def test_a_thread_keeps_its_permit_if_its_call_is_killed_before_the_step_is_stored() -> None:
-    first = s.Call("first", s.JOBS, "own", (s.Work(3, in_thread=True),), tenant="t0")
+    first = s.ScriptedCall("first", s.JOBS, "own", (s.Work(3, in_thread=True),), tenant="t0")
     sends = [s.Planned(1, 0, s.Send(call)) for call in (first, replace(first, name="second"))]
     history = run(replace(scenario_of(), timeline=(*sends, s.Planned(1, 10, s.Cancel("first", kill=True)))))
     assert [str(history.invocations[name].executions[0]) for name in ("first", "second")] == ["1..4", "4..7"]
 
 
 def test_the_model_notices_a_run_that_was_dropped() -> None:
-    schedule = s.Schedule(s.Call("plan", s.JOBS, "free", (s.Work(1),)), 5, 4, "skip", "none", in_code=True)
+    schedule = s.Schedule(s.ScriptedCall("plan", s.JOBS, "free", (s.Work(1),)), 5, 4, "skip", "none", in_code=True)
     history = run(scenario_of((7, s.NodeDown(10)), schedules=(schedule,)))
     assert violated(history) == set()
     del history.invocations["plan@10"]
@@ -83,5 +83,5 @@ def test_the_model_notices_a_run_that_was_dropped() -> None:
 def test_a_pair_counts_only_if_both_features_took_effect(ttl, expected) -> None:
     """The call's limit is never reached, and with a long ``ttl`` nothing expires."""
     operations = s.Set("a", ttl), s.Checkpoint(), s.Sleep(2), s.Get("a")
-    call = s.Call("call", s.ACCOUNTS, "declares", operations, key="ada", tenant="t0")
+    call = s.ScriptedCall("call", s.ACCOUNTS, "declares", operations, key="ada", tenant="t0")
     assert set(coverage.pairs_in(run(scenario_of((1, s.Send(call)))))) == expected

@@ -16,10 +16,10 @@ _numbers = count()
 @pytest.fixture(scope="session")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("clients")
-    with create(directory) as made:
-        made.start_node()
-        made.start_endpoint("tests.app", RUNS=str(directory))
-        yield made
+    with create(directory) as site:
+        site.start_node()
+        site.start_endpoint("tests.app", RUNS=str(directory))
+        yield site
 
 
 @pytest.fixture
@@ -30,14 +30,14 @@ def address(site: Site) -> str:
 
 @pytest.fixture
 async def client(address: str) -> AsyncIterator[Client]:
-    async with Client(address, timeout=30) as made:
-        yield made
+    async with Client(address, timeout=30) as client:
+        yield client
 
 
 @pytest.fixture
 def sync_client(address: str) -> Iterator[SyncClient]:
-    with SyncClient(address, timeout=30) as made:
-        yield made
+    with SyncClient(address, timeout=30) as sync_client:
+        yield sync_client
 
 
 @pytest.fixture

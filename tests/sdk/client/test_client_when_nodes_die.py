@@ -23,10 +23,10 @@ pytestmark = pytest.mark.slow
 def killable_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """A node and an app that this test may kill."""
     directory = tmp_path_factory.mktemp("mortal")
-    with create(directory) as made:
-        made.start_node()
-        made.start_endpoint("tests.app", RUNS=str(directory))
-        yield made
+    with create(directory) as killable_site:
+        killable_site.start_node()
+        killable_site.start_endpoint("tests.app", RUNS=str(directory))
+        yield killable_site
 
 
 async def restart(site: Site, pause: float = 0.5) -> None:

@@ -70,8 +70,8 @@ async def channel(server: Server, tmp_path: Path) -> AsyncIterator[ForkedChannel
     grpc_server.add_generic_rpc_handlers((server,))
     grpc_server.add_insecure_port(f"unix:{tmp_path}/socket")
     await grpc_server.start()
-    async with ForkedChannel(f"unix:{tmp_path}/socket", None, 0, 20) as made:
-        yield made
+    async with ForkedChannel(f"unix:{tmp_path}/socket", None, 0, 20) as channel:
+        yield channel
     await grpc_server.stop(0)
 
 

@@ -55,8 +55,8 @@ async def client() -> AsyncIterator[Client]:
     add_IngressServicer_to_server(CutOffAtFirst(), server)  # type: ignore[abstract]
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    async with Client(f"127.0.0.1:{port}") as made:
-        yield made
+    async with Client(f"127.0.0.1:{port}") as client:
+        yield client
     await server.stop(None)
 
 

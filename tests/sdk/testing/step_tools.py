@@ -19,7 +19,7 @@ async def pass_time(engine: Engine, seconds: float) -> None:
             await asyncio.sleep(0)
         if driver.clock.now_ms() >= end_ms:
             return
-        driver._go_to(min(driver._next_ms() or end_ms, end_ms, driver.clock.now_ms() + 1000))
+        driver._advance_to(min(driver._next_ms() or end_ms, end_ms, driver.clock.now_ms() + 1000))
 
 
 def submit(engine: Engine, command: type, invocation_id: str) -> None:

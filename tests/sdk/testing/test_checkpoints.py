@@ -11,11 +11,11 @@ from holdfast import Cancelled, Context, ObjectContext, Service, VirtualObject
 from holdfast._handler.journal import journal
 from holdfast.testing import Engine
 
-lives = Service("lives")
+checkpointing = Service("checkpointing")
 homes = VirtualObject("homes")
 
 
-@lives.handler
+@checkpointing.handler
 async def sums(ctx: Context, total: int = 0, left: int = 3) -> int:
     """Add three numbers that arrive as signals, with a checkpoint after each."""
     if not left:
@@ -26,7 +26,7 @@ async def sums(ctx: Context, total: int = 0, left: int = 3) -> int:
     raise AssertionError("nothing runs after a checkpoint")
 
 
-@lives.handler
+@checkpointing.handler
 def plain(ctx: Context, left: int) -> str:
     ctx.run(str, left).result()
     if left:
@@ -34,7 +34,7 @@ def plain(ctx: Context, left: int) -> str:
     return f"ended with {left}"
 
 
-@lives.handler
+@checkpointing.handler
 async def asks(ctx: Context, before: str = "") -> list[str]:
     """Create one awakeable before a checkpoint and one after it."""
     question = ctx.awakeable(str)
@@ -43,7 +43,7 @@ async def asks(ctx: Context, before: str = "") -> list[str]:
     return [before, question.id, await question]
 
 
-@lives.handler
+@checkpointing.handler
 async def draws(ctx: Context, before: list[str]) -> list[str]:
     drawn = [*before, str(ctx.uuid())]
     if len(drawn) < 3:
@@ -51,7 +51,7 @@ async def draws(ctx: Context, before: list[str]) -> list[str]:
     return drawn
 
 
-@lives.handler
+@checkpointing.handler
 async def stubborn(ctx: Context, seen: int = 0) -> int:
     """Catch the first cancellation and continue from a checkpoint."""
     try:
@@ -63,7 +63,7 @@ async def stubborn(ctx: Context, seen: int = 0) -> int:
     return seen
 
 
-@lives.handler
+@checkpointing.handler
 async def dozes(ctx: Context, round: int = 0) -> int:
     late = ctx.sleep(50)
     if round == 0:
@@ -83,7 +83,7 @@ async def move_in(ctx: ObjectContext, rooms: int) -> int:
 
 @pytest.mark.parametrize("delay", [0, 10], ids=["signals come one by one", "all are there at the beginning"])
 async def test_arguments_carry_over_and_unread_signals_are_redelivered(delay: int):
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         handle = await engine.send(sums, delay=delay)
         for number in (1, 2, 3):
             await engine.signal(handle.id, "numbers", number)
@@ -92,12 +92,12 @@ async def test_arguments_carry_over_and_unread_signals_are_redelivered(delay: in
 
 
 async def test_plain_handler_can_checkpoint_without_waiting():
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         assert await engine.call(plain, 3) == "ended with 0"
 
 
 async def test_callers_and_idempotency_keys_follow_the_invocation_across_checkpoints():
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         first, again = await asyncio.gather(*(engine.call(draws, [], idempotency_key="k") for _ in range(2)))
         assert first == again
         assert await engine.call(draws, [], idempotency_key="k") == first
@@ -105,7 +105,7 @@ async def test_callers_and_idempotency_keys_follow_the_invocation_across_checkpo
 
 
 async def test_awakeable_ids_are_not_reused_after_a_checkpoint():
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         handle = await engine.send(asks)
         await engine.settle()
         await engine.crash("app")
@@ -127,7 +127,7 @@ async def _ids(engine: Engine, invocation_id: str) -> tuple[str, str]:
 
 
 async def test_handled_cancellation_is_not_redelivered():
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         handle = await engine.send(stubborn)
         await engine.settle()
         await engine.cancel(handle.id)
@@ -135,7 +135,7 @@ async def test_handled_cancellation_is_not_redelivered():
 
 
 async def test_timers_from_before_the_checkpoint_do_not_fire():
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         started = engine.now
         assert await engine.call(dozes) == 1
         assert (engine.now - started).total_seconds() < 102
@@ -147,13 +147,13 @@ async def test_object_stays_locked_across_checkpoints():
 
 
 async def test_checkpoint_continues_on_the_latest_deployment():
-    first, newer = globals()["sums"], Service("lives")
+    first, newer = globals()["sums"], Service("checkpointing")
 
     @newer.handler
     async def sums(ctx: Context, total: int = 0, left: int = 3) -> str:
         return f"{total} so far"
 
-    async with Engine([lives]) as engine:
+    async with Engine([checkpointing]) as engine:
         handle = await engine.send(first)
         await engine.settle()
         await engine.deploy([newer])
@@ -176,7 +176,7 @@ async def test_long_journal_logs_one_warning(monkeypatch: pytest.MonkeyPatch, ca
     assert ["ctx.checkpoint(state)" in record.message for record in caplog.records] == [True]
 
 
-@lives.handler
+@checkpointing.handler
 async def skips(ctx: Context, how: str, read: list[str] | None = None) -> list[str]:
     """Request three signals, inspect only the second, and read the remaining ones after a checkpoint."""
     if read is not None:
@@ -195,7 +195,7 @@ async def skips(ctx: Context, how: str, read: list[str] | None = None) -> list[s
     raise AssertionError("nothing runs after a checkpoint")
 
 
-@lives.handler
+@checkpointing.handler
 def skips_in_a_thread(ctx: Context, how: str, read: list[str] | None = None) -> list[str]:
     if read is not None:
         return list(iter(lambda: ctx.signal("letters", str).result(), "end"))
@@ -211,7 +211,7 @@ def skips_in_a_thread(ctx: Context, how: str, read: list[str] | None = None) -> 
     [(skips, "await"), (skips, "wait"), (skips, "done"), (skips_in_a_thread, "result"), (skips_in_a_thread, "done")],
 )
 async def test_signals_that_the_handler_did_not_notice_are_delivered_again(handler, how, replay):
-    async with Engine([lives], replay=replay) as engine:
+    async with Engine([checkpointing], replay=replay) as engine:
         handle = await engine.send(handler, how)
         await engine.advance(1)
         for letter in ("a", "b", "c", "d", "end"):

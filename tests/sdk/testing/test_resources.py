@@ -37,13 +37,13 @@ async def pay(cents: int, db: Database = needs(database), config: dict[str, str]
     return f"{cents} {config['currency']} from {db.name}"
 
 
-def look(db: Database = needs(database)) -> str:
+def read_database(db: Database = needs(database)) -> str:
     return db.name
 
 
 @shop.handler
 async def buy(ctx: Context, cents: int) -> list[str]:
-    return [await ctx.run(pay, cents), await ctx.run(look), await ctx.run(look, Database("given"))]
+    return [await ctx.run(pay, cents), await ctx.run(read_database), await ctx.run(read_database, Database("given"))]
 
 
 @pytest.fixture(autouse=True)

@@ -102,7 +102,9 @@ async def test_runs_missed_during_an_outage_follow_the_missed_option() -> None:
     async with Engine([jobs], start=START) as engine:
         await engine.advance("1 s")
         engine._driver.node.end()  # an outage of three and a half hours
-        engine._driver.clock.go_to(engine._driver.clock.now_ms() + round(timedelta(hours=3.5).total_seconds() * 1000))
+        engine._driver.clock.advance_to(
+            engine._driver.clock.now_ms() + round(timedelta(hours=3.5).total_seconds() * 1000)
+        )
         engine._driver._start_node()
         await engine.advance("1 h")
     times = {how: [line.split()[0][11:16] for line in ran if line.endswith(how)] for how in ("once", "all", "none")}

@@ -19,12 +19,12 @@ async def put(ctx: ObjectContext, value: str, ttl: float | None) -> None:
 
 
 @cache.shared
-async def look(ctx: SharedContext) -> list[object]:
+async def read_state(ctx: SharedContext) -> list[object]:
     return [await ctx.get("value", str), await ctx.keys()]
 
 
 @cache.handler
-async def look_twice(ctx: ObjectContext) -> list[str | None]:
+async def read_twice(ctx: ObjectContext) -> list[str | None]:
     first = await ctx.get("value", str)
     await ctx.sleep(100)
     return [first, await ctx.get("other", str)]
@@ -34,9 +34,9 @@ async def test_value_expires_after_its_ttl():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 60)
         await engine.advance(59)
-        assert await engine.call(look["a"]) == ["x", ["value"]]
+        assert await engine.call(read_state["a"]) == ["x", ["value"]]
         await engine.advance(2)
-        assert await engine.call(look["a"]) == [None, []]
+        assert await engine.call(read_state["a"]) == [None, []]
         storage = engine._driver.node.storage
         assert list(storage.scan_groups(t.STATE, b"")) == []
         assert list(storage.scan(t.EXPIRING, b"")) == []
@@ -47,28 +47,28 @@ async def test_overwriting_a_value_replaces_its_ttl():
         for seconds in (10, 60, None):
             await engine.call(put["a"], f"for {seconds}", seconds)
             await engine.advance(11)
-            assert (await engine.call(look["a"]))[0] == (None if seconds == 10 else f"for {seconds}")
+            assert (await engine.call(read_state["a"]))[0] == (None if seconds == 10 else f"for {seconds}")
         await engine.advance(timedelta(days=1))
-        assert await engine.call(look["a"]) == ["for None", ["value"]]
+        assert await engine.call(read_state["a"]) == ["for None", ["value"]]
 
 
 async def test_replay_returns_a_value_that_has_expired_since():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 50)
-        assert await engine.call(look_twice["a"]) == ["x", None], "it is replayed after the value is gone"
+        assert await engine.call(read_twice["a"]) == ["x", None], "it is replayed after the value is gone"
 
 
 async def test_ttl_survives_a_node_crash():
     async with Engine([cache]) as engine:
         await engine.call(put["a"], "x", 60)
         await engine.crash("node")
-        assert (await engine.call(look["a"]))[0] == "x"
+        assert (await engine.call(read_state["a"]))[0] == "x"
         await engine.advance("2 min")
-        assert (await engine.call(look["a"]))[0] is None
+        assert (await engine.call(read_state["a"]))[0] is None
 
 
 @cache.handler
-async def look_later(ctx: ObjectContext, write: bool) -> list[object]:
+async def read_later(ctx: ObjectContext, write: bool) -> list[object]:
     if write:
         ctx.set("value", "x", ttl=5)
     await ctx.sleep(2)
@@ -82,7 +82,7 @@ async def look_later(ctx: ObjectContext, write: bool) -> list[object]:
 async def test_a_value_expires_while_a_handler_waits(write, replay):
     async with Engine([cache], replay=replay) as engine:
         await engine.call(put["a"], "x", 5)
-        assert await engine.call(look_later["a"], write) == [["x", ["value"]], [None, []]]
+        assert await engine.call(read_later["a"], write) == [["x", ["value"]], [None, []]]
 
 
 @cache.handler

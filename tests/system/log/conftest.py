@@ -15,13 +15,13 @@ from benchmarks.systems.log_cluster import LogCluster
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LogCluster]:
     """Three running nodes with an elected leader."""
-    made = LogCluster(tmp_path)
+    cluster = LogCluster(tmp_path)
     try:
-        made.start()
-        yield made
+        cluster.start()
+        yield cluster
     finally:
-        made.close()
-        print(made.logs())  # pytest shows it for a failed test only
+        cluster.close()
+        print(cluster.logs())  # pytest shows it for a failed test only
 
 
 @pytest.fixture

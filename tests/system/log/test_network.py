@@ -27,22 +27,22 @@ CUTS = int(os.environ.get("HOLDFAST_CUTS", "10"))
 def lab() -> Iterator[NetLab]:
     with ExitStack() as stack:
         try:
-            made = stack.enter_context(net_lab(3))
+            lab = stack.enter_context(net_lab(3))
         except NoNamespaces as error:
             needs_privileges(str(error))
-        yield made
+        yield lab
 
 
 @pytest.fixture
 def spread(lab: NetLab, tmp_path: Path) -> Iterator[LogCluster]:
     """A cluster with each node in its own network namespace."""
-    made = LogCluster(tmp_path, lab.machines())
+    spread = LogCluster(tmp_path, lab.machines())
     try:
-        made.start()
-        yield made
+        spread.start()
+        yield spread
     finally:
-        made.close()
-        print(made.logs())
+        spread.close()
+        print(spread.logs())
 
 
 @pytest.mark.timeout(400)

@@ -26,13 +26,13 @@ SETTINGS = ("log.segment_size=1MiB",)  # small, so that segments roll over durin
 @pytest.fixture
 def volatile(tmp_path: Path) -> Iterator[LogCluster]:
     program = (sys.executable, "-m", "tests.system.log.volatile_node")
-    made = LogCluster(tmp_path, [Machine(program=program)] * 3, settings=SETTINGS)
+    volatile = LogCluster(tmp_path, [Machine(program=program)] * 3, settings=SETTINGS)
     try:
-        made.start()
-        yield made
+        volatile.start()
+        yield volatile
     finally:
-        made.close()
-        print(made.logs())
+        volatile.close()
+        print(volatile.logs())
 
 
 @pytest.mark.timeout(400)

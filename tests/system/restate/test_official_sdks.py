@@ -209,8 +209,8 @@ AWS = {
 @pytest.fixture(scope="module")
 def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
     """The ingress of a node that is shared by tests that don't disturb it. The latest deployment gets new calls."""
-    with node(tmp_path_factory.mktemp("node")) as (_, made):
-        yield made
+    with node(tmp_path_factory.mktemp("node")) as (_, ingress):
+        yield ingress
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.endswith("Lambda")])

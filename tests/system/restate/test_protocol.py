@@ -93,10 +93,10 @@ PROGRAMS: dict[str, tuple[str, list[Any], Any]] = {
 
 @pytest.fixture(scope="module")
 def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
-    with node(tmp_path_factory.mktemp("node")) as (_, made), ScriptedEndpoint() as endpoint:
+    with node(tmp_path_factory.mktemp("node")) as (_, ingress), ScriptedEndpoint() as endpoint:
         for place in PLACES:
-            register(made.port, "", f"{endpoint.port}/{place}")  # type: ignore[arg-type]
-        yield made
+            register(ingress.port, "", f"{endpoint.port}/{place}")  # type: ignore[arg-type]
+        yield ingress
 
 
 def test_a_deployments_connection_settings_are_updated_individually(ingress: Ingress) -> None:

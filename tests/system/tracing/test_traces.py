@@ -30,22 +30,22 @@ MS_NS = 1_000_000
 
 @pytest.fixture(scope="module")
 def collector() -> Iterator[Collector]:
-    with collecting() as made:
-        yield made
+    with collecting() as collector:
+        yield collector
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory, collector: Collector) -> Iterator[Site]:
-    with create(tmp_path_factory.mktemp("traced")) as made:
-        made.node.environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
-        made.start_node()
-        made.start_endpoint(
+    with create(tmp_path_factory.mktemp("traced")) as site:
+        site.node.environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}
+        site.start_node()
+        site.start_endpoint(
             "tests.system.tracing.app",
-            PLACE=str(made.directory),
+            PLACE=str(site.directory),
             OTEL_SERVICE_NAME="app",
             OTEL_EXPORTER_OTLP_ENDPOINT=collector.url,
         )
-        yield made
+        yield site
 
 
 def ask(site: Site, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.backup.node_backup import NodeBackup
@@ -128,7 +128,7 @@ class BackupAdmin:
             if name is None:
                 founded = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
                 name = f"{self._node.cluster}-{founded}-{secrets.token_hex(4)}".encode()
-                await ask(processor, lambda number: PutDocument(ARCHIVE_DOCUMENT, name, number))
+                await submit_command(processor, lambda number: PutDocument(ARCHIVE_DOCUMENT, name, number))
             return name
 
     async def _status_here(self, request: bytes) -> bytes:

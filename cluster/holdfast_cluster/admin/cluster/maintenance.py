@@ -18,7 +18,13 @@ from typing import TypeVar
 
 from holdfast_cluster.admin.leader_requests import UNKNOWN_METHOD
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NoRoom, Unavailable
+from holdfast_cluster.routing.admin_error import (
+    AdminError,
+    InvalidRequest,
+    NotPartitionLeader,
+    ResourceExhausted,
+    Unavailable,
+)
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -67,7 +73,9 @@ class ReplicaMaintenance:
             else:
                 forwarded = pb.TrimPartitionRequest(partition=request.partition, node=name, up_to_index=up_to)
                 trimmed = pb.ReplicaTrim.FromString(await self._ask(name, "TrimPartition", forwarded))
-            trimmed.held_back_by = held_back_by(trimmed, up_to, slowest if up_to == match else "")
+            trimmed.explain_retained_entries = explain_retained_entries(
+                trimmed, up_to, slowest if up_to == match else ""
+            )
             return trimmed
 
         replicas = [
@@ -126,7 +134,7 @@ class ReplicaMaintenance:
         try:
             progress = replica.member_progress()
         except NotLeader as error:
-            raise LeaderGone(error) from error
+            raise NotPartitionLeader(error) from error
         match, name = min((member.match, name) for name, member in progress.items() if member.alive)
         return name, match
 
@@ -155,7 +163,7 @@ class ReplicaMaintenance:
         try:
             index = await processor.save()
         except StoreFull as error:
-            raise NoRoom(str(error)) from error
+            raise ResourceExhausted(str(error)) from error
         except (StoreError, LogError) as error:
             raise Unavailable(str(error)) from error
         return pb.ReplicaSnapshot(node=self._node.name, index=index, size_bytes=processor.file_bytes)
@@ -205,13 +213,13 @@ async def _result_or_failure(
     """Turn one replica's error into its result, so that the results of the other replicas are still reported."""
     try:
         return await work
-    except LeaderGone:
+    except NotPartitionLeader:
         raise
     except AdminError as error:
         return kind(node=name, failure=error.message)
 
 
-def held_back_by(trimmed: pb.ReplicaTrim, up_to_index: int, slowest: str) -> str:
+def explain_retained_entries(trimmed: pb.ReplicaTrim, up_to_index: int, slowest: str) -> str:
     """Explain why a trimmed log still has entries.
 
     ``slowest`` is the member that lacks the entries after ``up_to_index``, or empty if the request set that index.

@@ -24,7 +24,14 @@ from holdfast_cluster.coordination.metadata import (
     StaleView,
 )
 from holdfast_cluster.metrics.attention import Key, trouble_key
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, LeaderGone, NotFound, Refused, Unavailable
+from holdfast_cluster.routing.admin_error import (
+    AdminError,
+    InvalidRequest,
+    NotFound,
+    NotPartitionLeader,
+    Refused,
+    Unavailable,
+)
 from holdfast_log.types import NotLeader, server_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
@@ -112,7 +119,7 @@ class ClusterAdmin:
         try:
             progress = replica.member_progress()
         except NotLeader as error:
-            raise LeaderGone(error) from error
+            raise NotPartitionLeader(error) from error
         voters = replica.members.voters.incoming
         storage, reconciler = self._node.processors[number].storage, self._node.reconciler
         return pb.Partition(
@@ -131,7 +138,7 @@ class ClusterAdmin:
             ],
             last_index=replica.last_index,
             running_invocations=sum(1 for _ in storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX)),
-            going_on=reconciler.going_on.get(number, "") if reconciler is not None else "",
+            going_on=reconciler.current_steps.get(number, "") if reconciler is not None else "",
         )
 
     # ------------------------------------------------------------ changes

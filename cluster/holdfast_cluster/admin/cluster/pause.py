@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.routing.admin_error import AdminError, LeaderGone, Refused, Unavailable
+from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader, Refused, Unavailable
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetPartitionPaused
@@ -58,8 +58,8 @@ async def set_partition_paused(node: AdminNode, request: bytes, *, paused: bool)
     partition = pb.PartitionRequest.FromString(request).partition
     processor = node.processors.get(partition)
     if processor is None:
-        raise LeaderGone(NotLeader(partition, None))
+        raise NotPartitionLeader(NotLeader(partition, None))
     if not paused and processor.behind(COMMAND_FORMATS[SetPartitionPaused]):
         return b""  # A partition of an earlier format can't be paused.
-    reply = await ask(processor, lambda number: SetPartitionPaused(paused, number))
+    reply = await submit_command(processor, lambda number: SetPartitionPaused(paused, number))
     return pb.ClusterPauseResponse(changed=[partition] if reply.outcome is Outcome.DONE else []).SerializeToString()

@@ -21,7 +21,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.invocations.listing import count_pinned
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
@@ -112,7 +112,7 @@ class DeploymentAdmin:
     ) -> Registration:
         """Register the endpoint at an address. ``http`` has the options for an endpoint that is reached over HTTP.
 
-        Raises InvalidRequest, Refused (the endpoint is unreachable or incompatible), NoRoom, Unavailable.
+        Raises InvalidRequest, Refused (the endpoint is unreachable or incompatible), ResourceExhausted, Unavailable.
         """
         target = _normal_address(address)
         given = _checked_metadata(metadata or {})
@@ -145,7 +145,10 @@ class DeploymentAdmin:
         return Registration(planned.outcome, applied, planned.notes)
 
     async def register_version(self, version: str, manifest: Manifest) -> Registration:
-        """Register a version of workers, unless it is known. Raises Refused, NotUpgraded, NoRoom, Unavailable."""
+        """Register a version of workers, unless it is known.
+
+        Raises Refused, NotUpgraded, ResourceExhausted, Unavailable.
+        """
         async with self._lock:
             catalog = self._host.catalog
             if catalog.by_address(address_of_version(version)) is None and self._was_removed(version):
@@ -172,7 +175,7 @@ class DeploymentAdmin:
     async def roll_back(self, version: str, *, dry_run: bool = False) -> Registration | None:
         """Make a version of workers the latest again. If it was removed, admit it again and return None.
 
-        Raises InvalidRequest, NotFound, NoRoom, Unavailable.
+        Raises InvalidRequest, NotFound, ResourceExhausted, Unavailable.
         """
         try:
             check_version(version)
@@ -206,7 +209,8 @@ class DeploymentAdmin:
     ) -> Registration:
         """Move a deployment to another address.
 
-        Raises NotFound, InvalidRequest, Refused (the endpoint is unreachable or incompatible), NoRoom, Unavailable.
+        Raises NotFound, InvalidRequest, Refused (the endpoint is unreachable or incompatible), ResourceExhausted,
+        Unavailable.
         """
         target = _normal_address(address)
         if version_at(self.deployment(deployment_id).address) is not None:
@@ -231,7 +235,7 @@ class DeploymentAdmin:
 
     async def configure(self, service: str, handler: str, given: Options, reset: Iterable[str]) -> None:
         """Override options of a service or, unless ``handler`` is empty, of one handler. Raises NotFound,
-        InvalidRequest, NoRoom, Unavailable."""
+        InvalidRequest, ResourceExhausted, Unavailable."""
         registered = self.service(service)
         name = f"{service}/{handler}" if handler else service
         types = {item.type for item in registered.service.handlers if item.name == handler}
@@ -252,7 +256,7 @@ class DeploymentAdmin:
             await self._change(lambda request: ConfigureService(name, merged, request))
 
     async def remove(self, deployment_id: str, *, force: bool = False) -> None:
-        """Remove a deployment. Raises NotFound, Refused while it is in use, NoRoom, Unavailable.
+        """Remove a deployment. Raises NotFound, Refused while it is in use, ResourceExhausted, Unavailable.
 
         ``force`` removes it even then. The invocations that are pinned to it fail every attempt, and have to be killed.
         """
@@ -297,7 +301,7 @@ class DeploymentAdmin:
         """Apply a command, and wait until all reachable nodes have the result, so that any of them can call a new
         service.
         """
-        reply = await ask(self._host.processors[CATALOG_PARTITION], command_of)
+        reply = await submit_command(self._host.processors[CATALOG_PARTITION], command_of)
         await self._host.spread_catalog()
         return reply
 

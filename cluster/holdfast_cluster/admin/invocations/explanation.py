@@ -19,7 +19,7 @@ import msgspec
 
 from holdfast_cluster.admin.display import format_failure, format_time, shortened
 from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands
-from holdfast_cluster.admin.invocations.view import invocation_message, limit_waited_for
+from holdfast_cluster.admin.invocations.view import awaited_limit, invocation_message
 from holdfast_partition_processor.catalog.flow_rules import format_limit
 from holdfast_partition_processor.invoker.attempt import UNKNOWN_TARGET, Attempt, Phase
 from holdfast_partition_processor.invoker.invoker import Invoker
@@ -145,7 +145,7 @@ def causes_of(
         case Status.INBOXED:
             yield _lock_cause(row, storage)
         case Status.LIMITED:
-            yield _limit_cause(limit_waited_for(row), "it", row.status_ms, limit)
+            yield _limit_cause(awaited_limit(row), "it", row.status_ms, limit)
         case Status.BACKING_OFF:
             text = f"{_last_failure(row)}; the next attempt is due at {format_time(row.next_retry_ms)}"
             yield Cause(text, row.status_ms, _remedy(row, f"`holdfast invocations resume {name}"))

@@ -37,7 +37,7 @@ M = MessageType
 _KNOWN_CODES = frozenset(int(code) for code in MessageType)
 
 
-class Described(msgspec.Struct, frozen=True):
+class FrameSummary(msgspec.Struct, frozen=True):
     """A frame's name and summary. ``completion_id`` links a command to its notification; it is 0 if there is none."""
 
     name: str
@@ -81,21 +81,21 @@ def _issued_at(body: bytes) -> str:
         return ""
 
 
-def describe(code: int, body: bytes) -> Described:
+def describe(code: int, body: bytes) -> FrameSummary:
     try:
         if is_notification(code):
             return _notification(code, pb.Notification.FromString(body))
         formatter = _COMMANDS.get(code)
         if formatter is None:
-            return Described("", f"({len(body):,} bytes)")
+            return FrameSummary("", f"({len(body):,} bytes)")
         message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError as error:
-        return Described("", f"unreadable: {error}")
+        return FrameSummary("", f"unreadable: {error}")
     completion_id = getattr(message, "result_completion_id", 0)
     if code == M.ONE_WAY_CALL:
         completion_id = message.invocation_id_notification_idx
     name = message.entry_name if code == M.SEND_SIGNAL else message.name
-    return Described(name, formatter(message), completion_id)
+    return FrameSummary(name, formatter(message), completion_id)
 
 
 def format_signal(invocation_id: bytes, index: int) -> str:
@@ -108,19 +108,19 @@ def format_signal(invocation_id: bytes, index: int) -> str:
 # ---------------------------------------------------------------- results and notifications
 
 
-def _notification(code: int, message: pb.Notification) -> Described:
+def _notification(code: int, message: pb.Notification) -> FrameSummary:
     outcome = _result(message)
     match message.WhichOneof("id"):
         case "signal_id" if message.signal_id == SIGNAL_CANCEL:
-            return Described("", "cancelled by an operator or a caller")
+            return FrameSummary("", "cancelled by an operator or a caller")
         case "signal_id" if message.signal_id >= SIGNAL_FIRST_AWAKEABLE:
-            return Described("", f"awakeable {message.signal_id} completed: {outcome}")
+            return FrameSummary("", f"awakeable {message.signal_id} completed: {outcome}")
         case "signal_id":
-            return Described("", f"signal {message.signal_id}: {outcome}")
+            return FrameSummary("", f"signal {message.signal_id}: {outcome}")
         case "signal_name":
-            return Described(message.signal_name, outcome)
+            return FrameSummary(message.signal_name, outcome)
         case _:
-            return Described("", outcome, message.completion_id)
+            return FrameSummary("", outcome, message.completion_id)
 
 
 def _result(message: Any) -> str:
@@ -245,7 +245,7 @@ LOOK_BACK_FRAMES_MAX = 2_000
 class OpenCommand(msgspec.Struct, frozen=True):
     code: int
     body: bytes
-    shown: Described
+    shown: FrameSummary
     appended_ms: int
 
 

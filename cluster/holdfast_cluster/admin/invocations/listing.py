@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
-from holdfast_cluster.admin.invocations.view import invocation_message, status_of, waiting_briefly
+from holdfast_cluster.admin.invocations.view import invocation_message, status_of, summarize_wait
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
@@ -112,7 +112,7 @@ async def list_invocations(
             attempt = None if invoker is None else invoker.attempt(row.id)
             read = partial(_read_column, row, attempt)
             if all(condition.holds(read) for condition in conditions):
-                found.append(invocation_message(row, position.partition, waiting_briefly(row, storage), attempt))
+                found.append(invocation_message(row, position.partition, summarize_wait(row, storage), attempt))
         if rows:
             position = Position(position.partition, rows[-1][0] + b"\x00", position.running)
         if len(rows) < limit:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-from holdfast_cluster.admin.commands import ask, ask_each
+from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
 from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
@@ -58,9 +58,9 @@ COMMANDS: Mapping[str, Callable[[bytes, int], Command]] = {
 }
 """The command for each rpc that needs only the invocation's id and a request number."""
 TOO_EARLY = 425
-AT_REST = frozenset({Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED})
+INACTIVE_STATUSES = frozenset({Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED})
 ENDED = frozenset({Status.COMPLETED})
-DONE_ALREADY = 200
+ALREADY_RUNNING_STATUS = 200
 """The HTTP status for resuming an invocation that is running, which is not an error for Restate's clients."""
 
 
@@ -71,7 +71,7 @@ async def steer(
 
     ``text`` is the id as the request spelled it, and ``early`` the HTTP status if the invocation has not started.
     """
-    return _response_of(await ask(partition, command_of), text, early)
+    return _response_of(await submit_command(partition, command_of), text, early)
 
 
 def _response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
@@ -88,7 +88,7 @@ async def resume(
 ) -> pb.InvocationResponse:
     """Start an invocation's next attempt, optionally on another deployment. Raises AdminError."""
     requested = request.deployment or KEEP
-    deployment = "" if requested == KEEP else _deployment(catalog, row, requested, AT_REST)
+    deployment = "" if requested == KEEP else _deployment(catalog, row, requested, INACTIVE_STATUSES)
     return await steer(partition, request.id, lambda number: ResumeInvocation(row.id, deployment, number), TOO_EARLY)
 
 
@@ -139,7 +139,7 @@ async def steer_batch(
     found = {text: pb.SteeredInvocation(later_wave=later[raw]) for text, raw in ids.items() if raw in later}
     due = {text: raw for text, raw in ids.items() if raw not in later}
     try:
-        replies = await ask_each(partition, [partial(command_of, raw) for raw in due.values()]) if due else []
+        replies = await submit_commands(partition, [partial(command_of, raw) for raw in due.values()]) if due else []
     finally:
         if request.method == "KillInvocation":
             partition.unfreeze(due.values())
@@ -186,7 +186,7 @@ async def steer_many(
         return pb.SteeredInvocation(outcome=answer.outcome)
 
     if method not in COMMANDS:
-        return pb.SteerInvocationsResponse(invocations=await each_of(ids, one))
+        return pb.SteerInvocationsResponse(invocations=await run_in_batches(ids, one))
     unique = list(dict.fromkeys(ids))
     found: dict[str, pb.SteeredInvocation] = {}
     runs_all_waves = not request.wave and method in ENDING_METHODS and len(unique) > 1
@@ -204,7 +204,7 @@ async def steer_many(
         if answer.status:
             audit(method, message(id=each), answer.message)
     rest = [each for each in unique if each not in found]
-    found.update(zip(rest, await each_of(rest, one), strict=True))
+    found.update(zip(rest, await run_in_batches(rest, one), strict=True))
     return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
 
 
@@ -244,7 +244,7 @@ def _refused(error: AdminError) -> pb.SteeredInvocation:
     return pb.SteeredInvocation(status=error.status.value[0], message=error.message)
 
 
-async def each_of(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, Any, T]]) -> list[T]:
+async def run_in_batches(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, Any, T]]) -> list[T]:
     """Run ``steer_one`` for each id, in batches.
 
     The next batch starts after a short wait at the latest, so that a partition without a leader does not block the
@@ -258,7 +258,7 @@ async def each_of(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, 
     return [task.result() for task in started]
 
 
-def no_invocation(text: str) -> NotFound:
+def unknown_invocation(text: str) -> NotFound:
     return NotFound(f"there is no invocation {text}; it may have been purged after its retention")
 
 
@@ -282,7 +282,7 @@ def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuse
 def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
     match reply.outcome:
         case Outcome.NOT_FOUND:
-            raise no_invocation(text)
+            raise unknown_invocation(text)
         case Outcome.ALREADY_COMPLETED:
             raise Refused(f"invocation {text} is completed already")
         case Outcome.NOT_COMPLETED:
@@ -293,10 +293,10 @@ def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
             raise refused
         case Outcome.RUNNING:
             refused = Refused(f"invocation {text} is running; pause it first to make it start another attempt")
-            refused.http_status = DONE_ALREADY
+            refused.http_status = ALREADY_RUNNING_STATUS
             raise refused
         case Outcome.GONE:
-            refused = Refused(f"the journal of invocation {text} is gone: its retention is over, or it was purged")
+            refused = Refused(f"the journal of invocation {text} is not stored: it has expired or was purged")
             refused.http_status = 410
             raise refused
         case Outcome.INVALID:

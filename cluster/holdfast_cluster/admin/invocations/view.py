@@ -106,12 +106,12 @@ def invocation_message(
     )
 
 
-def waiting_briefly(row: Invocation, storage: TableReader) -> list[str]:
+def summarize_wait(row: Invocation, storage: TableReader) -> list[str]:
     """Describe what an invocation waits for, reading at most one more row."""
     return _waiting(row, storage, lambda waiting: [f"completion {number}" for number in waiting.completions])
 
 
-def waiting_in_detail(row: Invocation, storage: TableReader) -> list[str]:
+def describe_wait(row: Invocation, storage: TableReader) -> list[str]:
     """Describe what an invocation waits for, naming the commands. This reads the end of the journal."""
     return _waiting(row, storage, lambda waiting: _describe_completions(row, storage, waiting.completions))
 
@@ -123,7 +123,7 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
         case Status.INBOXED:
             return [_describe_lock(row, storage)]
         case Status.LIMITED:
-            return [f"a permit of the limit {limit_waited_for(row)}"]
+            return [f"a permit of the limit {awaited_limit(row)}"]
         case Status.INVOKED:
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
             return [f"a step's permit of the limit {name}" for name in names]
@@ -139,7 +139,7 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
             return []
 
 
-def limit_waited_for(row: Invocation) -> str:
+def awaited_limit(row: Invocation) -> str:
     """Return the name of the limit that a LIMITED invocation waits for."""
     assert row.flow is not None, "a LIMITED invocation has limits"
     return row.flow.uses[row.permits_held].name
@@ -190,7 +190,7 @@ def invocation_detail(
     """Build the response to GetInvocation. ``reported`` is what the handler reports awaiting. Raises InvalidRequest."""
     if request.page_size > ENTRIES_MAX:
         raise InvalidRequest(f"page_size is {request.page_size:,}, the limit is {ENTRIES_MAX:,}")
-    invocation = invocation_message(row, partition, waiting_in_detail(row, storage), attempt)
+    invocation = invocation_message(row, partition, describe_wait(row, storage), attempt)
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
         output = storage.get(t.OUTPUT, t.sortable_id(row.id), b"") or b""

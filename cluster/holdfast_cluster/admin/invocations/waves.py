@@ -33,13 +33,13 @@ class Wave(IntEnum):
     HOLDS_NOTHING = 2
     """Delayed invocations, and those in the inbox of an object."""
     WAITS_FOR_FIRST_PERMIT = 3
-    """These may hold their object."""
+    """Invocations that wait for their first permit. They may hold their object."""
     WAITS_FOR_MORE_PERMITS = 4
-    """These may hold their object and some permits."""
+    """Invocations that may hold their object and some permits, and wait for another permit."""
     WAITS_FOR_INVOKER = 5
-    """These hold their object and all permits, and wait for a slot in the invoker."""
+    """Invocations that hold their object and all permits, and wait for a slot in the invoker."""
     WAITS_FOR_ENDPOINT = 6
-    """These also hold a slot, and wait for capacity in a session, or for the permit of a step."""
+    """Invocations that also hold a slot, and wait for capacity in a session or for the permit of a step."""
     LAST = 7
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from itertools import islice
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.ingress.payloads import JSON, check_input
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
@@ -45,7 +45,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
 
-NEXT, NEXT_MAX = 10, 100
+DUE_TIMES_DEFAULT, DUE_TIMES_MAX = 10, 100
 """The default and maximum number of due times in a response. Each takes about 50 microseconds to compute."""
 
 DELIVERY_SECONDS_MAX = 5.0
@@ -69,27 +69,27 @@ class ScheduleAdmin:
 
     async def put(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
         """Create or replace a schedule. Raises AdminError."""
-        spec = self._spec(request)
-        self._call(spec)
+        spec = self._parse_spec(request)
+        self._resolve_call(spec)
         partition = self._partition(spec.name)
         now_ms = partition.clock_ms()
         if request.dry_run:
             fresh = Schedule(schedule_id(spec.name), spec, "", now_ms, now_ms, 0, 0, done_ms=now_ms)
-            return schedule_state(fresh, NEXT)
+            return schedule_state(fresh, DUE_TIMES_DEFAULT)
         must_be_new = not request.replace
-        reply = await ask(
+        reply = await submit_command(
             partition,
             lambda number: PutSchedule(schedule_id(spec.name), spec, must_be_new=must_be_new, request=number),
         )
         # An identical schedule means that this is a retry.
         if reply.outcome is Outcome.CONFLICT and self._row(spec.name).spec != spec:
             raise Refused(f"there is a schedule {spec.name!r} already; use replace to change it")
-        return self.get(spec.name, NEXT)
+        return self.get(spec.name, DUE_TIMES_DEFAULT)
 
     def get(self, name: str, next: int) -> pb.ScheduleState:
         """Return a schedule with ``next`` due times. Raises NotFound, InvalidRequest."""
-        if next > NEXT_MAX:
-            raise InvalidRequest(f"next: {next:,} due times are wanted, the limit is {NEXT_MAX:,}")
+        if next > DUE_TIMES_MAX:
+            raise InvalidRequest(f"next: {next:,} due times are wanted, the limit is {DUE_TIMES_MAX:,}")
         return schedule_state(self._row(name), next)
 
     async def list(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
@@ -107,14 +107,14 @@ class ScheduleAdmin:
 
     async def delete(self, name: str) -> None:
         """Raises AdminError."""
-        reply = await self._ask(name, lambda number: DropSchedule(schedule_id(name), request=number))
+        reply = await self._submit(name, lambda number: DropSchedule(schedule_id(name), request=number))
         if reply.outcome is Outcome.CONFLICT:
             raise Refused(f"schedule {name!r} is declared in the code of {reply.detail}; remove it there, or pause it")
 
     async def pause(self, name: str, paused: bool) -> pb.ScheduleState:
         """Raises AdminError."""
-        await self._ask(name, lambda number: PauseSchedule(schedule_id(name), paused, number))
-        return self.get(name, NEXT)
+        await self._submit(name, lambda number: PauseSchedule(schedule_id(name), paused, number))
+        return self.get(name, DUE_TIMES_DEFAULT)
 
     async def run(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
         """Start one run now, or one for each due time of a past period. Raises AdminError."""
@@ -123,11 +123,11 @@ class ScheduleAdmin:
         if request.from_ms or request.until_ms:
             now_ms = self._partition(request.name).clock_ms()
             # There may be many due times.
-            due = await asyncio.to_thread(_due, row, request.from_ms, request.until_ms, now_ms)
+            due = await asyncio.to_thread(_due_times, row, request.from_ms, request.until_ms, now_ms)
         if request.dry_run:
             return pb.RunScheduleResponse(due_ms=due)
-        call = self._call(row.spec)
-        reply = await self._ask(request.name, lambda number: RunSchedule(row.id, due, call, number))
+        call = self._resolve_call(row.spec)
+        reply = await self._submit(request.name, lambda number: RunSchedule(row.id, due, call, number))
         if reply.outcome is Outcome.CONFLICT:
             raise Refused(
                 f"the last run of {request.name!r} is still active: {reply.detail}; this schedule allows no overlap"
@@ -136,11 +136,11 @@ class ScheduleAdmin:
             raise Refused(f"schedule {request.name!r}: {reply.detail}")
         started = reply.outcome is Outcome.DONE
         if started:
-            await self._delivered(request.name, decode_invocation_id(reply.detail))
+            await self._wait_for_delivery(request.name, decode_invocation_id(reply.detail))
         outcome = pb.RunScheduleResponse.STARTED if started else pb.RunScheduleResponse.WAITS
         return pb.RunScheduleResponse(outcome=outcome, invocation_id=reply.detail, due_ms=due)
 
-    async def _delivered(self, name: str, invocation_id: bytes) -> None:
+    async def _wait_for_delivery(self, name: str, invocation_id: bytes) -> None:
         """Wait until a run has reached its partition, so that the id that the caller gets can be looked up at once.
 
         The run is durable either way, so the wait ends without an error when that partition is unavailable."""
@@ -153,7 +153,7 @@ class ScheduleAdmin:
         ):
             await asyncio.sleep(REPORT_SECONDS)
 
-    def _spec(self, request: pb.PutScheduleRequest) -> ScheduleSpec:
+    def _parse_spec(self, request: pb.PutScheduleRequest) -> ScheduleSpec:
         """Raises InvalidRequest, NotFound."""
         given = request.schedule
         try:
@@ -171,7 +171,7 @@ class ScheduleAdmin:
         except IngressError as error:
             raise InvalidRequest(f"input: {error.message}") from None
 
-    def _call(self, spec: ScheduleSpec) -> ResolvedCall | None:
+    def _resolve_call(self, spec: ScheduleSpec) -> ResolvedCall | None:
         """Return None if the handler is not registered. Raises InvalidRequest if its limits refuse the input."""
         try:
             return call_of(self._catalog(), spec)
@@ -189,14 +189,14 @@ class ScheduleAdmin:
             raise _unknown(name)
         return found
 
-    async def _ask(self, name: str, command_of: Callable[[int], Command]) -> Reply:
-        reply = await ask(self._partition(name), command_of)
+    async def _submit(self, name: str, command_of: Callable[[int], Command]) -> Reply:
+        reply = await submit_command(self._partition(name), command_of)
         if reply.outcome is Outcome.NOT_FOUND:
             raise _unknown(name)
         return reply
 
 
-def _due(row: Schedule, from_ms: int, until_ms: int, now_ms: int) -> tuple[int, ...]:
+def _due_times(row: Schedule, from_ms: int, until_ms: int, now_ms: int) -> tuple[int, ...]:
     """Return the due times in a past period. Raises InvalidRequest."""
     until_ms = until_ms or now_ms
     if not 0 < from_ms <= until_ms <= now_ms:
@@ -227,7 +227,7 @@ def schedule_state(row: Schedule, next: int) -> pb.ScheduleState:
     """Convert a schedule's row to its message, with ``next`` due times."""
     problem = row.problem
     try:
-        times = _next(row, recurrence_of(row.spec), next)
+        times = _next_due_times(row, recurrence_of(row.spec), next)
     except BadRecurrence as error:
         times, problem = [], str(error)
     return pb.ScheduleState(
@@ -252,7 +252,7 @@ def schedule_state(row: Schedule, next: int) -> pb.ScheduleState:
     )
 
 
-def _next(row: Schedule, recurrence: Recurrence, count: int) -> list[int]:
+def _next_due_times(row: Schedule, recurrence: Recurrence, count: int) -> list[int]:
     if row.paused:
         return []
     if count == 1 and row.next_ms:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Mapping
 from hashlib import sha256
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -44,5 +44,5 @@ class BookmarkStore:
             if len(content) > DOCUMENT_BYTES_MAX:
                 raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
             if content != stored:
-                await ask(processor, lambda number: PutDocument(name, content, number))
+                await submit_command(processor, lambda number: PutDocument(name, content, number))
             return result

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.sources.kafka.subscription import COMMANDS, Subscription, cluster_of, subscription_of
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
@@ -83,7 +83,7 @@ class KafkaAdmin:
             raise InvalidRequest(f"the entry has {len(content):,} bytes, the limit is {ENTRY_BYTES_MAX:,}")
         if others >= ENTRIES_MAX:
             raise Refused(f"there are {others:,} such entries already, which is the limit")
-        await ask(self._processors[CATALOG_PARTITION], lambda request: PutDocument(name, content, request))
+        await submit_command(self._processors[CATALOG_PARTITION], lambda request: PutDocument(name, content, request))
 
     def _check_sink(self, subscription: Subscription) -> None:
         """Raise InvalidRequest unless the subscription's handlers are registered."""

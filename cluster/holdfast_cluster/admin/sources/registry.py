@@ -14,7 +14,7 @@ from hashlib import sha256
 
 import msgspec
 
-from holdfast_cluster.admin.commands import ask
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_cluster.sources.kafka.subscription import subscription_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -161,7 +161,7 @@ class SourceRegistry:
 
     async def _store(self, name: str, content: bytes | None) -> None:
         key = _PREFIX + sha256(name.encode()).hexdigest()
-        await ask(self._processors[CATALOG_PARTITION], lambda request: PutDocument(key, content, request))
+        await submit_command(self._processors[CATALOG_PARTITION], lambda request: PutDocument(key, content, request))
 
 
 def _subscription_name(item: pb.KafkaSubscription) -> str:

@@ -461,7 +461,7 @@ def _print_causes(
         failure = f" with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
         click.echo(printable(f"{margin}it has ended{failure}"))
     for cause in item.causes:
-        since = f", for {format_span(now_ms() - cause.since_ms)}" if cause.since_ms else ""
+        since = f" (in this state for {format_span(now_ms() - cause.since_ms)})" if cause.since_ms else ""
         click.echo(printable(f"{margin}{cause.text}{since}"))
         if cause.remedy:
             click.echo(printable(f"{margin}→ {advice(cause.remedy)}"))

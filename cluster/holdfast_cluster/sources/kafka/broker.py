@@ -90,7 +90,7 @@ class Brokers:
         }
 
     def _topic_ids(self, topics: list[str]) -> dict[str, str]:
-        """Only an admin client returns topic ids, and it asks the broker that the metadata names as controller."""
+        """Return the id of each topic. Only an admin client can, and it asks the broker that is named as controller."""
         settings: dict[str, Any] = {**self._settings, "logger": _library_logger()}
         admin = AdminClient(settings)
         described = admin.describe_topics(TopicCollection(topics), request_timeout=REQUEST_SECONDS_MAX)

@@ -101,8 +101,9 @@ class _PartitionState(msgspec.Struct):
     """All records before this offset have been passed on."""
     last: pb.KafkaRecordDigest | None
     successor: Committed | None
-    """For a sequence name that does not identify its log: the name that replaces it, and the offset from which it may.
-    That is the end of the log at the start, because an earlier process may have sent anything before it."""
+    """The replacement for a sequence name that does not identify its log, and the offset from which it may be used.
+    That offset is the end of the log at the start, because an earlier process may have sent anything before it.
+    """
     active_at: float
     draining: bool = False
     superseded: bool = False
@@ -220,7 +221,7 @@ class GroupMember:
             self._unpaused.add(tp)
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        """Also runs for partitions that are lost already: then the commit fails, and some records are sent again."""
+        """Handle revoked partitions. If they are lost already, the commit fails and some records are sent again."""
         self._release([(item.topic, item.partition) for item in partitions])
 
     def _release(self, tps: list[TopicPartitionId]) -> None:
@@ -528,6 +529,8 @@ def _place(message: Message) -> TopicPartitionId:
 
 
 def _offset_to_commit(log: PartitionLog, start: Start) -> Committed:
-    """A name that does not identify its log is replaced at once if no record can have been sent after the offset."""
+    """Return the offset and sequence name to commit. A name that does not identify its log is replaced at once if no
+    record can have been sent after the offset.
+    """
     keeps_name = start.sequence and (is_bound(start.sequence) or start.offset < log.end)
     return Committed(start.offset, start.sequence if keeps_name else new_sequence(log.identity))

@@ -30,7 +30,7 @@ class Database(Protocol):
     size_bytes: str
     """An SQL expression for the size of the column ``{}``."""
     session: int
-    """The holder to record in a lease, for `is_gone` in other readers."""
+    """The holder to record in a lease, for `is_disconnected` in other readers."""
     renews_lease: bool
     """Whether an idle reader has to write to the database to show that it is alive."""
 
@@ -39,7 +39,7 @@ class Database(Protocol):
     def prepare(self) -> bool:
         """Create the tables if they don't exist. Return False if a lock shows that another reader is active."""
 
-    def is_gone(self, holder: int) -> bool:
+    def is_disconnected(self, holder: int) -> bool:
         """Return True if the reader that recorded this `session` is known to be disconnected."""
 
     def transaction(self) -> AbstractContextManager[None]:
@@ -61,7 +61,7 @@ class Database(Protocol):
         """Return when rows may have been added, and after ``seconds`` at the latest."""
 
     def abort(self, reason: str) -> None:
-        """From any thread: make the call that is in progress fail."""
+        """Make the call that is in progress fail. This may be called from any thread."""
 
     def close(self) -> None: ...
 

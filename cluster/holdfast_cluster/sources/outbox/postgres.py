@@ -109,7 +109,7 @@ class PostgresDatabase:
             self._execute(f"LISTEN {outbox.TABLE}; SELECT pg_try_advisory_lock_shared({EARLIER_RELEASE_LOCK})")
         return True
 
-    def is_gone(self, holder: int) -> bool:
+    def is_disconnected(self, holder: int) -> bool:
         sessions = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND datname = current_database()"
         return holder != UNKNOWN_HOLDER and not self.query(sessions, holder)
 

@@ -341,7 +341,7 @@ class OutboxReader:
         return {name for name, retry in self._unregistered.items() if retry.due_at > now or name in in_flight}
 
     def _forget_unregistered(self, retried: dict[Unregistered, Retry]) -> None:
-        """A search that included these names found no row that waits: the rows were accepted, or deleted."""
+        """Stop retrying names for which a search found no waiting row, because the rows were accepted or deleted."""
         for name, retry in retried.items():
             if self._unregistered.get(name) is retry:
                 del self._unregistered[name]

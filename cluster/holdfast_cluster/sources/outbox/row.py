@@ -49,7 +49,7 @@ def _name(column: str, value: object) -> str:
 
 
 def _payload(body: object, data: object) -> bytes:
-    """An empty value counts as NULL, because that is what many database libraries write for a field that is not set."""
+    """Return a row's payload. An empty value counts as NULL, as many database libraries write it for an unset field."""
     text = b"" if body is None else _text("body", body).encode()
     if data is None or data == b"":
         return text

@@ -65,7 +65,7 @@ class SqliteDatabase:
                     self.query(statement)
         return True
 
-    def is_gone(self, holder: int) -> bool:
+    def is_disconnected(self, holder: int) -> bool:
         return True  # Otherwise `prepare` would not have acquired the lock.
 
     @contextmanager

@@ -69,7 +69,7 @@ class Batch(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What became of a row in flight. If it is neither sent nor refused, it waits for its handler."""
+    """The outcome of a row in flight. A row that is neither sent nor refused waits for its handler."""
 
     row: Row
     sent: bool
@@ -113,8 +113,8 @@ class Table:
         self._observed: tuple[Lease, float] | None = None  # the lease of another reader, and when it was first seen
         self._renew_at = 0.0
         self._version = 0
-        self._producer = ""  # of this reader's own sequence
-        self._counter = 1  # of the next row in that sequence
+        self._producer = ""  # The producer name of this reader's own sequence.
+        self._counter = 1  # The counter of the next row in that sequence.
         self._in_flight: deque[int] = deque()  # positions, in the order in which they are sent
         self._draining = False  # no row may be numbered until those in flight are finished
 
@@ -191,7 +191,7 @@ class Table:
         ]
 
     def _is_free(self, lease: Lease) -> bool:
-        if lease in self._written or lease.holder == numbering.RELEASED or self.database.is_gone(lease.holder):
+        if lease in self._written or lease.holder == numbering.RELEASED or self.database.is_disconnected(lease.holder):
             return True
         if self._observed is None or self._observed[0] != lease:
             self._observed = lease, time.monotonic()
@@ -249,9 +249,9 @@ class Table:
             if not each.sent:
                 unsent.setdefault(each.refused, []).append(each.row.id)
         for reason, ids in unsent.items():
-            self._put_back(ids, reason, in_flight, keep_position=outcomes[0].row.is_alone)
+            self._release_rows(ids, reason, in_flight, keep_position=outcomes[0].row.is_alone)
 
-    def _put_back(self, ids: list[int], reason: str | None, condition: str, keep_position: bool) -> None:
+    def _release_rows(self, ids: list[int], reason: str | None, condition: str, keep_position: bool) -> None:
         """Mark rows as refused, or as waiting if ``reason`` is None."""
         db = self.database
         if reason is None and keep_position:
@@ -295,7 +295,7 @@ class Table:
         return batch
 
     def _refuse(self, batch: Batch, row_id: int, reason: str, keep_position: bool) -> None:
-        self._put_back([row_id], reason, "refused IS NULL", keep_position)
+        self._release_rows([row_id], reason, "refused IS NULL", keep_position)
         batch.refused.append((row_id, reason))
 
     def _candidates(self, selection: Selection, rows_max: int, lock: str = "") -> list[tuple[int, object, int]]:
@@ -354,7 +354,9 @@ def _within_byte_limit(candidates: list[tuple[int, object, int]]) -> dict[int, i
 
 
 def _alone(row_id: int, position: object, record: pb.IngestRecord) -> Batch:
-    """The producer's name covers the content, so that a row that an operator has corrected counts as another one."""
+    """Return a batch of one row under its own producer name. The name covers the content, so that a row that an
+    operator has corrected counts as a new one.
+    """
     if not isinstance(position, int):
         position = numbering.lone_position(row_id, secrets.randbits(numbering.LONE_RANDOM_BITS))
     target = record.target

@@ -75,7 +75,7 @@ class Expressions:
                 return Typed(f"(EXISTS ({self._context.subquery(node.query, self._scope).sql}))", Type.BOOL)
             case s.Subquery():
                 relation = self._subquery(node, 1)
-                only = f"iif(count(*) > 1, {runtime.invoke(runtime.several_rows, 'count(*)')}, min(c0))"
+                only = f"iif(count(*) > 1, {runtime.invoke(runtime.refuse_multiple_rows, 'count(*)')}, min(c0))"
                 sql = f"(SELECT {only} FROM (SELECT c0 FROM ({relation.sql}) LIMIT 2))"
                 return Typed(sql, relation.fields[0].value.type)
             case s.RowValue():
@@ -146,7 +146,9 @@ class Expressions:
                 return self._arithmetic(operator, *operands)
 
     def _arithmetic(self, operator: str, left: s.Expression, right: s.Expression) -> Typed:
-        """An interval of months has no value of its own, so it is applied to its time here."""
+        """Translate an arithmetic operation. An interval of months has no value of its own, so it is applied to its
+        time here.
+        """
         if operator == "+" and _months_and_milliseconds(left):
             left, right = right, left
         if operator in "+-" and (interval := _months_and_milliseconds(right)):
@@ -305,7 +307,7 @@ def _literal(node: s.Literal) -> Typed:
 
 
 def _months_and_milliseconds(node: s.Expression) -> tuple[int, int] | None:
-    """The value of an INTERVAL literal that has months or years; None for anything else."""
+    """Return the value of an INTERVAL literal that has months or years, or None for any other expression."""
     match node:
         case s.Cast(s.Literal("text", text), "interval"):
             interval = literals.read_interval(text)

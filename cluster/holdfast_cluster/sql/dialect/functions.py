@@ -59,7 +59,7 @@ class Arguments(msgspec.Struct, frozen=True):
         return convert(self.values[place], type, self.function).sql
 
     def choice(self, place: int, choices: Collection[str]) -> str:
-        """A string literal that names one of the choices, in the singular or plural."""
+        """Return the choice that the string literal at ``place`` names, in the singular or plural."""
         word = str(self.values[place].literal).lower().removesuffix("s")
         if word not in choices:
             raise QueryError(f"{self.function} takes one of {', '.join(choices)}; got {described(self.values[place])}")
@@ -79,7 +79,7 @@ class Function(msgspec.Struct, frozen=True):
 
 
 def _plain(target: str | Callable[..., Any], result: Type, *parameters: Type, optional: int = 0) -> Function:
-    """A function with fixed types. ``target`` is one of SQLite's by its name, or one of `runtime`."""
+    """Define a function with fixed types. ``target`` names a function of SQLite, or is a function of `runtime`."""
 
     def translate(call: Arguments) -> Typed:
         arguments = [call.sql(place, parameters[place]) for place in range(len(call.values))]
@@ -112,7 +112,7 @@ def _concat(call: Arguments) -> Typed:
 
 
 def _number(call: Arguments) -> Typed:
-    """The first argument as a number. Integers and differences of times keep their kind of type."""
+    """Return the first argument as a number. Integers and differences of times keep their kind of type."""
     value = call.values[0]
     if value.type is Type.SECONDS:
         return value
@@ -201,7 +201,7 @@ def _to_timestamp(call: Arguments) -> Typed:
 
 
 def _modified_time(call: Arguments, first: int = 0) -> str:
-    """The arguments of one of SQLite's time functions: a time, by default the present, and modifiers."""
+    """Translate the arguments of one of SQLite's time functions: a time, by default the present, and modifiers."""
     time, *modifiers = call.values[first:] or [call.now]
     if modifiers and modifiers[0].literal == "unixepoch":
         time, modifiers = Typed(invoke(runtime.from_seconds, call.sql(first, _FLOAT)), _TIME), modifiers[1:]
@@ -305,7 +305,7 @@ def _count(call: Arguments) -> Typed:
 
 
 def _sum_or_average(call: Arguments) -> Typed:
-    """The sum of booleans counts those that are true, as in SQLite."""
+    """Translate ``sum`` or ``avg``. The sum of booleans counts those that are true, as in SQLite."""
     value = call.values[0]
     if value.type is Type.BOOL:
         value = Typed(value.sql, _INTEGER)
@@ -324,7 +324,7 @@ def _percentile(call: Arguments) -> Typed:
     return Typed(sql, Type.SECONDS if number.type is Type.SECONDS else _FLOAT)
 
 
-def _one_of_the_values(call: Arguments) -> Typed:
+def _selecting_aggregate(call: Arguments) -> Typed:
     value = call.values[0]
     name = runtime.FirstValue.NAME if call.function == "first_value" and not call.has_window else call.function
     return Typed(call.clauses(f"{name}({value.sql}"), value.type, origin=value.origin)
@@ -368,7 +368,7 @@ def _neighbour(call: Arguments) -> Typed:
 AGGREGATES: dict[str, Function] = {
     "count": Function(0, 1, _count),
     **dict.fromkeys(("sum", "avg"), Function(1, 1, _sum_or_average)),
-    **dict.fromkeys(("min", "max", "first_value"), Function(1, 1, _one_of_the_values)),
+    **dict.fromkeys(("min", "max", "first_value"), Function(1, 1, _selecting_aggregate)),
     **dict.fromkeys(("bool_and", "bool_or"), Function(1, 1, _all_or_any)),
     "median": Function(1, 1, _percentile),
     "percentile_cont": Function(2, 2, _percentile),
@@ -381,6 +381,6 @@ WINDOW_FUNCTIONS: dict[str, Function] = {
     **dict.fromkeys(("percent_rank", "cume_dist"), _rank(_FLOAT)),
     "ntile": _rank(_INTEGER, 1),
     **dict.fromkeys(("lag", "lead"), Function(1, 3, _neighbour)),
-    "last_value": Function(1, 1, _one_of_the_values),
+    "last_value": Function(1, 1, _selecting_aggregate),
 }
 """The functions that require OVER. For aggregates it is optional."""

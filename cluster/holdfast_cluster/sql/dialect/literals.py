@@ -43,12 +43,12 @@ _CLOCK = re.compile(r"\s*([0-9]{1,6}):([0-5][0-9])(?::([0-5][0-9]))?")
 
 
 def shown(value: object) -> str:
-    """A value for an error message, cut to a bounded length."""
+    """Format a value for an error message, cut to a bounded length."""
     return f"{value!r:.80}"
 
 
 def time_text(moment: datetime) -> str:
-    """The form in which tables hold times. Its order as text is the order of the times."""
+    """Format a time as tables hold it. The order of these strings is the order of the times."""
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -60,7 +60,7 @@ def time_at(milliseconds: float) -> str:
 
 
 def milliseconds_of(time: str) -> int:
-    """The inverse of `time_at`."""
+    """Convert a time to milliseconds; this is the inverse of `time_at`."""
     return (datetime.fromisoformat(time) - EPOCH) // MILLISECOND
 
 

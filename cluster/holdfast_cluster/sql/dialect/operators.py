@@ -117,7 +117,9 @@ def milliseconds(interval: Typed) -> str:
 
 
 def _with_intervals(operator: str, left: Typed, right: Typed) -> Typed | None:
-    """A difference of two times counts as a number of seconds, too. A duration has no unit to do that with."""
+    """Translate arithmetic on intervals. A difference of two times also counts as a number of seconds; a duration does
+    not, because it has no unit.
+    """
     if operator in "+-":
         left, right = (duration(each.literal) if isinstance(each.literal, str) else each for each in (left, right))
     types = {left.type, right.type}

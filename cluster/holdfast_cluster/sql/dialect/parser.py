@@ -58,7 +58,7 @@ class _Parser:
         return self._tokens[min(self._position + ahead, len(self._tokens) - 1)]
 
     def _keyword(self, ahead: int = 0) -> str:
-        """The text of a word or symbol; empty for other tokens, so that a string is never taken for a keyword."""
+        """Return the text of a word or symbol, or "" for other tokens, so that no string is taken for a keyword."""
         token = self._peek(ahead)
         return token.text if token.kind in ("word", "symbol") else ""
 
@@ -94,7 +94,7 @@ class _Parser:
         return token.kind == "quoted" or (token.kind == "word" and token.text not in _RESERVED)
 
     def _label(self) -> str:
-        """A name as it was written. Reserved words are allowed, as after AS or a dot."""
+        """Parse a name as it was written. Reserved words are allowed, as after AS or a dot."""
         if self._peek().kind not in ("word", "quoted"):
             raise self._error("expected a name")
         token = self._next()
@@ -289,7 +289,7 @@ class _Parser:
         return s.Operation(operator, (left, self._membership()))
 
     def _test(self, value: s.Expression) -> s.Expression:
-        """What follows IS. As in SQLite, ``a IS b`` is short for ``a IS NOT DISTINCT FROM b``."""
+        """Parse the test that follows IS. As in SQLite, ``a IS b`` is short for ``a IS NOT DISTINCT FROM b``."""
         negated = self._accept("not")
         if word := self._accept_one("null", "true", "false"):
             return _negated(s.Operation(f"is {word}", (value,)), negated)
@@ -439,7 +439,9 @@ class _Parser:
         return s.FunctionCall(name, arguments, distinct, order, condition, window)
 
     def _arguments(self, name: str) -> tuple[str, tuple[s.Expression, ...]]:
-        """The function and its arguments. EXTRACT and POSITION become the ordinary functions that they stand for."""
+        """Parse a call's arguments and return them with the function's name. EXTRACT and POSITION become the ordinary
+        functions that they stand for.
+        """
         if self._keyword() == ")" or (name == "count" and self._accept("*")):
             return name, ()
         if name == "extract":

@@ -311,7 +311,7 @@ def days_later(date: str, days: int) -> str:
 
 
 @_register
-def several_rows(count: int) -> NoReturn:
+def refuse_multiple_rows(count: int) -> NoReturn:
     """Refuse a scalar subquery of which SQLite would take the first row."""
     raise QueryError("a subquery that is used as a value returned more than one row; use IN or LIMIT 1")
 

@@ -52,7 +52,7 @@ class Scope:
     """The clause that is being translated, if it may not contain aggregates."""
     has_window: bool = False
     row_count_sql: str | None = None
-    """What replaces ``count(*)``, see `shortcuts`."""
+    """The SQL that replaces ``count(*)``; see `shortcuts`."""
 
     def find(self, name: s.Name) -> Field | None:
         """Look a column up from the innermost scope outwards, and record its use."""

@@ -78,7 +78,7 @@ class Translator:
     def _select(
         self, select: s.Select, order: Sequence[s.Ordering], limit: str, outer: Scope | None, tables: CommonTables
     ) -> Relation:
-        """Whether rows can be counted in bulk is known only after a first translation."""
+        """Translate a SELECT. Whether its rows can be counted in bulk is known only after a first translation."""
         scope = Scope(outer, tables)
         translation = _Select(select, self.context, scope)
         relation = translation.translate(order, limit)
@@ -218,7 +218,9 @@ def _conjuncts(node: s.Expression | None) -> Iterator[s.Expression]:
 
 
 def _position(node: s.Expression, count: int, clause: str) -> int | None:
-    """The index of the result column that a number in ORDER BY or GROUP BY stands for; None if it is no constant."""
+    """Return the index of the result column that a number in ORDER BY or GROUP BY stands for, or None if ``node`` is
+    not a constant.
+    """
     if isinstance(node, s.Operation) and node.operator == "negate" and isinstance(node.operands[0], s.Literal):
         node = s.NULL
     if not isinstance(node, s.Literal):
@@ -229,7 +231,7 @@ def _position(node: s.Expression, count: int, clause: str) -> int | None:
 
 
 def _result_column(node: s.Expression, fields: Sequence[Field]) -> int | None:
-    """The index of the result column that a key of ORDER BY names; None if it is another expression."""
+    """Return the index of the result column that a key of ORDER BY names, or None for any other expression."""
     if not isinstance(node, s.Name) or node.table is not None:
         return _position(node, len(fields), "ORDER BY")
     places = [place for place, field in enumerate(fields) if field.name.lower() == node.column]
@@ -262,7 +264,7 @@ def _result_values(relation: Relation) -> list[Typed]:
 
 
 def _wrapped(relation: Relation, values: Sequence[Typed] | None = None) -> Relation:
-    """A plain SELECT of these values, by default of all columns, from the relation."""
+    """Wrap the relation in a plain SELECT of ``values``, by default of all its columns."""
     items = ", ".join(f"{value.sql} AS c{place}" for place, value in enumerate(values or _result_values(relation)))
     return Relation(f"SELECT {items} FROM ({relation.sql})", relation.fields, "select")
 

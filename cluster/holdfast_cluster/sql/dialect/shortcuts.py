@@ -28,7 +28,7 @@ _TARGET_COLUMNS = frozenset({"target", "target_service_name", "target_handler_na
 
 
 def is_never_empty(value: Typed) -> bool:
-    """Whether the value is neither NULL nor the empty string."""
+    """Return whether the value is neither NULL nor the empty string."""
     return value.type is Type.TEXT and not value.nullable and value.origin is not None
 
 
@@ -43,7 +43,7 @@ def never_empty(members: str) -> str:
 
 
 def by_attribute(condition: str, value: Typed, candidates: Sequence[Typed]) -> str | None:
-    """The filter for ``condition``, which tests whether ``value`` equals a candidate; None if no index helps."""
+    """Return the filter for ``condition``, which tests whether ``value`` equals a candidate, if an index helps."""
     texts = [quoted(scalar_text(each.literal)) for each in candidates if each.literal is not None]
     if value.attribute is None or not texts or len(texts) < len(candidates):
         return None
@@ -55,7 +55,7 @@ def by_attribute(condition: str, value: Typed, candidates: Sequence[Typed]) -> s
 
 
 def by_target(term: s.Expression, used: Sequence[Field], sql: str, table: str, alias: str) -> str | None:
-    """The filter for one term of WHERE that uses the columns ``used``; None unless it is a search among targets."""
+    """Return the filter for a term of WHERE that uses the columns ``used``, if the term searches among targets."""
     is_search = isinstance(term, s.Operation) and term.operator == "or" and any(map(_is_pattern, term.operands))
     if not is_search or not used or any(field.name not in _TARGET_COLUMNS for field in used):
         return None
@@ -72,7 +72,9 @@ def counts_rows(call: s.FunctionCall) -> bool:
 
 
 def row_count(aggregates: Sequence[s.FunctionCall], alias: str) -> str | None:
-    """What replaces ``count(*)``; None if there is none, or another aggregate depends on how often a row comes."""
+    """Return the SQL that replaces ``count(*)``, or None if there is none or another aggregate depends on how often a
+    row occurs.
+    """
     others = [call for call in aggregates if not counts_rows(call)]
     if len(others) == len(aggregates) or not all(call.name in ("min", "max") or call.distinct for call in others):
         return None

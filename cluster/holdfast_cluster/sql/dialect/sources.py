@@ -21,7 +21,7 @@ Each ``*`` can multiply the columns.
 
 
 def alias_of(source: s.Source) -> str:
-    """The alias in SQLite. It is unique in the statement, so SQLite's own name resolution has no choice to make."""
+    """Return the source's alias in SQLite. It is unique in the statement, so no name is ambiguous to SQLite."""
     return f"t{source.position}"
 
 

@@ -89,7 +89,7 @@ def _single_statement(tokens: list[Token]) -> list[Token]:
 
 
 def _columns(fields: Sequence[Field]) -> Iterator[Column]:
-    """A repeated name gets a number, because JSON would keep only one of the columns."""
+    """Yield the result's columns. A repeated name gets a number, because JSON would keep only one of the columns."""
     seen: Counter[str] = Counter()
     for field in fields:
         seen[field.name] += 1

@@ -85,14 +85,14 @@ def boolean(value: bool) -> Typed:
 
 
 def described(value: Typed) -> str:
-    """A value and its type, for an error message."""
+    """Describe a value and its type for an error message."""
     if value.literal is not None:
         return f"{shown(value.literal)} ({value.type.label})"
     return value.type.label if value.origin is None else f"{value.origin[1]} ({value.type.label})"
 
 
 def mismatch(problem: str, *values: Typed) -> QueryError:
-    """The error for values of the wrong types, with advice on what to write instead."""
+    """Return the error for values of the wrong types, with advice on what to write instead."""
     types = {value.type for value in values}
     if types & TIMES and types & (NUMBERS | INTERVALS):
         advice = "times go with times and INTERVAL '1 hour'; to_timestamp(seconds) and unixepoch(time) convert"
@@ -192,7 +192,7 @@ def duration(text: str) -> Typed:
 
 
 def common_type(values: Sequence[Typed], user: str) -> Type:
-    """The type that all of these are converted to when they meet in ``user``, such as "CASE"."""
+    """Return the type to which all ``values`` are converted when they meet in ``user``, such as "CASE"."""
     present = [value for value in values if value.type is not Type.NULL]
     fixed = [value for value in present if not isinstance(value.literal, str)]
     types = {value.type for value in fixed}

@@ -72,8 +72,8 @@ def read_page(part: PartitionView, scan: Scan) -> Page:
     rows: list[Row] = []
     size = 0
     deadline = time.monotonic() + PAGE_SECONDS_MAX
-    for number, (place, items) in enumerate(_passing(part, scan)):
-        if len(rows) >= scan.rows_max or size >= PAGE_BYTES_MAX or _is_over(number, deadline):
+    for number, (place, items) in enumerate(_matching_rows(part, scan)):
+        if len(rows) >= scan.rows_max or size >= PAGE_BYTES_MAX or _is_past_deadline(number, deadline):
             return Page(rows, place)
         for item in items:
             row = tuple([value(part, item) for value in read])
@@ -89,7 +89,7 @@ def _counted_page(part: PartitionView, scan: Scan) -> Page:
     counts: Counter[Row] = Counter()
     deadline, next_place = time.monotonic() + PAGE_SECONDS_MAX, None
     for number, (place, found) in enumerate(_counted(part, scan)):
-        if len(counts) >= scan.rows_max or _is_over(number, deadline):
+        if len(counts) >= scan.rows_max or _is_past_deadline(number, deadline):
             next_place = place
             break
         for item, count in found:
@@ -107,7 +107,7 @@ def _counted(part: PartitionView, scan: Scan) -> Counted:
         for place, found in source.counted(part, scan.start, both):
             yield place, [kind for kind in found if passes(kind[0])] if scan.filters else found
         return
-    for place, items in _passing(part, scan):
+    for place, items in _matching_rows(part, scan):
         yield place, [(item, 1) for item in items] if alike is None else alike.count(items)
 
 
@@ -115,11 +115,11 @@ def _needed(scan: Scan) -> frozenset[str]:
     return frozenset(item.column for item in scan.filters).union(scan.columns) - {ROW_COUNT}
 
 
-def _is_over(number: int, deadline: float) -> bool:
+def _is_past_deadline(number: int, deadline: float) -> bool:
     return number % BATCHES_PER_DEADLINE_CHECK == BATCHES_PER_DEADLINE_CHECK - 1 and time.monotonic() > deadline
 
 
-def _passing(part: PartitionView, scan: Scan) -> Batches:
+def _matching_rows(part: PartitionView, scan: Scan) -> Batches:
     """Yield the rows that pass the filters. A filter on groupable columns is evaluated once per group."""
     source, needed = ROWS[scan.table], _needed(scan)
     if source.many is None:

@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import describe, type_name
-from holdfast_cluster.admin.invocations.view import is_ready, log_lines, waiting_in_detail
+from holdfast_cluster.admin.invocations.view import describe_wait, is_ready, log_lines
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
 from holdfast_cluster.sql.scan.grouping import RowGrouper, row_type_for
@@ -475,7 +475,7 @@ _INVOCATION: dict[str, Read] = {
     "completion_result": _result,
     "completion_failure": _failure,
     "attempt": lambda _, row: row.attempt,
-    "waiting_for": lambda part, row: _document(waiting_in_detail(row, part.view)),
+    "waiting_for": lambda part, row: _document(describe_wait(row, part.view)),
     "attributes": lambda _, row: _document(dict(row.attributes)) if row.attributes else None,
 }
 

@@ -174,7 +174,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						causes.map(cause =>
 							h(
 								"div.cause",
-								h("p", sentence(cause.text), cause.since_ms > 0 && quiet(", for ", ago(cause.since_ms))),
+								h("p", sentence(cause.text), cause.since_ms > 0 && quiet(" (in this state for ", ago(cause.since_ms), ")")),
 								cause.remedy &&
 									h(
 										"p.remedy",

@@ -21,7 +21,7 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 NOT_FOUND = c.Failure(404, "invocation not found")
 SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
-SENT_AGAIN = "sent again"
+DUPLICATE_REQUEST = "sent again"
 """The detail of an ACCEPTED reply if the same request had been accepted before."""
 
 
@@ -30,8 +30,8 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         context.reply(command.request, Outcome.INVALID, f"an invocation id has {INVOCATION_ID_BYTES} bytes")
         return
     update = load(context, command.id)
-    if update is not None and _is_sent_again(update, command):
-        _attach_to_existing(context, update, command, Outcome.ACCEPTED, SENT_AGAIN)
+    if update is not None and _is_duplicate_request(update, command):
+        _attach_to_existing(context, update, command, Outcome.ACCEPTED, DUPLICATE_REQUEST)
         return
     if update is not None and _is_repeated_by_restart(update, command):
         update = _adopt(context, update, command.by_id)
@@ -52,7 +52,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
 
 
-def _is_sent_again(update: InvocationUpdate, command: c.Invoke) -> bool:
+def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
     """Return whether an ingress is repeating the request that started the invocation, after losing its leader.
 
     A unique id suffices to recognize the request. Requests with a hashed id carry a token in ``by_id``.

@@ -164,7 +164,7 @@ def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bo
         _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, 0, counts=counts), **changes)
 
 
-def apply_withdraw(context: ApplyContext, command: WithdrawAttempt) -> None:
+def apply_withdraw_attempt(context: ApplyContext, command: WithdrawAttempt) -> None:
     """Undo the start of an attempt that was never sent, and start it again."""
     update = load(context, command.id)
     if update is None or update.row.status is not Status.INVOKED:
@@ -213,11 +213,11 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
         return
     held = update.row.permits_held + 1
     if (flow := changed_flow(context.limit_rules, context.storage, update.row)) is not None:
-        held = permits.keep_common(context, update.row, held, flow)
+        held = permits.retain_common_permits(context, update.row, held, flow)
         update.row = replace(update.row, flow=flow)
     row = update.row
     assert row.flow is not None
-    held = permits.keep_until_stopped(context, row, held)
+    held = permits.retain_permits_before_stopped_limit(context, row, held)
     # An invocation that was suspended or paused without a failure does not count toward rates.
     counts = not row.has_started or row.retry_count > 0 or _is_resumed_retry(context, row)
     _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, held, counts=counts))

@@ -20,7 +20,7 @@ FAILED_STEPS_MAX = 1_000
 """Most failed steps in one row. The one that failed longest ago is dropped; only its app then knows its count."""
 
 
-def apply_report(context: ApplyContext, update: InvocationUpdate, report: ep.StepReport) -> None:
+def apply_step_report(context: ApplyContext, update: InvocationUpdate, report: ep.StepReport) -> None:
     """Store a validated report."""
     if report.resumed:
         _recount(context, update, tuple(replace(record, crashes=0) for record in update.row.failed_steps))
@@ -73,7 +73,7 @@ def forget(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
 
 
 def _recount(context: ApplyContext, update: InvocationUpdate, records: tuple[FailedStep, ...]) -> None:
-    """The invocation has made progress, so only the failures of the steps in ``records`` still count."""
+    """Reset the failure counts after progress, so that only the failures of the steps in ``records`` still count."""
     count = min(update.retry_count, max((record.failures for record in records), default=0))
     update.save(
         context, Status.INVOKED,

@@ -17,7 +17,7 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal import large_reads
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key, failure_of
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
-from holdfast_partition_processor.machine.objects.state_expiry import store_for
+from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     FIRST_FORMAT,
@@ -146,7 +146,7 @@ def _get_state_keys(
 
 def _set_state(context: ApplyContext, update: InvocationUpdate, message: pb.SetStateCommandMessage) -> None:
     if message.kept_ms:
-        store_for(context, update.object, message.key, message.value.content, message.kept_ms)
+        store_with_ttl(context, update.object, message.key, message.value.content, message.kept_ms)
     else:
         context.storage.put(t.STATE, update.object, message.key, message.value.content)
 

@@ -133,7 +133,9 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.PROPOSE_RUN_COMPLETION: _proposal,
     MessageType.STEP_LIMIT: _step_limit,
     MessageType.SET_ATTRIBUTES: _attributes,
-    MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_report(context, update, report),
+    MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
+        context, update, report
+    ),
     MessageType.ITEMS: lambda context, update, frame, message: streams.emit(context, update, message),
     MessageType.LOG: lambda context, update, frame, message: log_lines.store(context, update, frame.body),
 }

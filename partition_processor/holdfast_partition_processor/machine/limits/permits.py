@@ -91,7 +91,7 @@ def release_all(context: ApplyContext, row: Invocation) -> None:
         send(context, c.LeaveLimit(limit_id(flow.uses[row.permits_held].name), row.id))
 
 
-def keep_common(context: ApplyContext, row: Invocation, held: int, flow: Flow) -> int:
+def retain_common_permits(context: ApplyContext, row: Invocation, held: int, flow: Flow) -> int:
     """Of the first ``held`` permits of ``row``, keep those with which ``flow`` begins too, and release the others.
 
     Return how many are kept. Keeping any more would break the order in which permits are acquired."""
@@ -104,7 +104,7 @@ def keep_common(context: ApplyContext, row: Invocation, held: int, flow: Flow) -
     return kept
 
 
-def keep_until_stopped(context: ApplyContext, row: Invocation, held: int) -> int:
+def retain_permits_before_stopped_limit(context: ApplyContext, row: Invocation, held: int) -> int:
     """Of the first ``held`` permits of ``row``, keep those before the first limit that the current rules set to 0, and
     release the others. Return how many are kept.
 
@@ -140,9 +140,9 @@ def send(context: ApplyContext, command: c.LeaveLimit | c.RetainPermit) -> None:
     if partition_of_id(command.id, context.partitions) != context.partition:
         context.send(command)
     elif isinstance(command, c.LeaveLimit):
-        apply_leave(context, command)
+        apply_leave_limit(context, command)
     else:
-        apply_retain(context, command)
+        apply_retain_permit(context, command)
 
 
 def waits_for(row: Invocation, limit: bytes) -> bool:
@@ -158,9 +158,9 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
 # ------------------------------------------------------------ in the limit's partition
 
 
-def apply_take(context: ApplyContext, command: c.TakeLimit) -> None:
-    if len(command.id) == len(command.who) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
-        context.send(c.LimitTaken(command.who, command.id, command.step))
+def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
+    if len(command.id) == len(command.requester) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
+        context.send(c.LimitTaken(command.requester, command.id, command.step))
 
 
 def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
@@ -173,7 +173,7 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
     if _can_grant(context, state, request.counts):
         context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request.counts))
         return True
-    queued = context.storage.get(t.LIMIT_POSITIONS, request.id, _waiter_key(request.who, request.step))
+    queued = context.storage.get(t.LIMIT_POSITIONS, request.id, _waiter_key(request.requester, request.step))
     if queued is None:  # Otherwise it is still queued from an earlier request.
         state = _enqueue(context, state, request)
     _store(context, request.id, state)
@@ -197,12 +197,12 @@ def _merge_use(state: LimitState | None, use: Use) -> LimitState:
     return state
 
 
-def apply_leave(context: ApplyContext, command: c.LeaveLimit) -> None:
+def apply_leave_limit(context: ApplyContext, command: c.LeaveLimit) -> None:
     state = context.storage.get(t.LIMITS, b"", command.id)
     if state is None:
         return
-    if command.who:
-        position = context.storage.get(t.LIMIT_POSITIONS, command.id, _waiter_key(command.who, command.step))
+    if command.requester:
+        position = context.storage.get(t.LIMIT_POSITIONS, command.id, _waiter_key(command.requester, command.step))
         if position is None:
             return  # The permit has been granted meanwhile, and will be released on arrival.
         waiter = context.storage.get(t.LIMIT_QUEUE, command.id, position)
@@ -214,13 +214,13 @@ def apply_leave(context: ApplyContext, command: c.LeaveLimit) -> None:
     _store(context, command.id, state)
 
 
-def apply_retain(context: ApplyContext, command: c.RetainPermit) -> None:
+def apply_retain_permit(context: ApplyContext, command: c.RetainPermit) -> None:
     state = context.storage.get(t.LIMITS, b"", command.id)
     if state is not None:  # It exists while the sender holds the permit that is copied.
         context.storage.put(t.LIMITS, b"", command.id, replace(state, used=state.used + 1))
 
 
-def apply_change(context: ApplyContext, command: c.ChangeLimit) -> None:
+def apply_change_limit(context: ApplyContext, command: c.ChangeLimit) -> None:
     state = context.storage.get(t.LIMITS, b"", command.id)
     if state is None:
         return
@@ -239,7 +239,7 @@ def on_timer(context: ApplyContext, limit: bytes) -> None:
 
 
 def _store(context: ApplyContext, limit: bytes, state: LimitState) -> None:
-    """Store a limit's row, or delete it if it is idle. Mark the limit for `serve` if that has work to do."""
+    """Store a limit's row, or delete it if it is idle. Mark it for `serve_freed_limits` if that has work to do."""
     if not (state.used or state.waiting or state.starts or state.wake_ms):
         context.storage.delete(t.LIMITS, b"", limit)
         return
@@ -248,7 +248,7 @@ def _store(context: ApplyContext, limit: bytes, state: LimitState) -> None:
         context.freed[limit] = None
 
 
-def serve(context: ApplyContext) -> None:
+def serve_freed_limits(context: ApplyContext) -> None:
     """Grant the freed permits to the next waiters.
 
     This runs after all commands of an entry, so that many releases cost one scan of the queue and their order does not
@@ -303,8 +303,8 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     context.storage.put(t.LIMITS, b"", limit, state)
 
 
-def _waiter_key(who: bytes, step: int) -> bytes:
-    return who + step.to_bytes(8, "big") if 0 < step < 1 << 64 else who
+def _waiter_key(requester: bytes, step: int) -> bytes:
+    return requester + step.to_bytes(8, "big") if 0 < step < 1 << 64 else requester
 
 
 def _has_free_permit(state: LimitState, limit: Limit) -> bool:
@@ -343,9 +343,9 @@ def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> 
     number = state.last + 1
     position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
     context.storage.put(
-        t.LIMIT_QUEUE, limit, position, Waiter(request.who, context.now_ms, key, request.counts, request.step)
+        t.LIMIT_QUEUE, limit, position, Waiter(request.requester, context.now_ms, key, request.counts, request.step)
     )
-    context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.who, request.step), position)
+    context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step), position)
     return replace(state, waiting=state.waiting + 1, last=number)
 
 

@@ -25,7 +25,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 
 
-def apply_find(context: ApplyContext, command: c.FindQueuedCall) -> None:
+def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> None:
     update = load(context, command.id)
     if update is None or update.row.status is Status.COMPLETED:
         return
@@ -38,7 +38,7 @@ def apply_find(context: ApplyContext, command: c.FindQueuedCall) -> None:
         context.send(c.FindQueuedCall(invocation_id, command.holder, command.attempt, budget // len(awaited) - 1))
 
 
-def apply_found(context: ApplyContext, command: c.QueuedCallFound) -> None:
+def apply_queued_call_found(context: ApplyContext, command: c.QueuedCallFound) -> None:
     context.actions.append(YieldPermits(command.id, command.attempt))
 
 

@@ -35,13 +35,15 @@ def retain(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
 
 
 def retain_for_kill(context: ApplyContext, update: InvocationUpdate) -> None:
-    """A kill does not wait for the app, which may be running a thread, even for a step whose command is not stored."""
+    """Retain the permits of an invocation that is killed. A kill does not wait for the app, which may still be running
+    a thread, even for a step whose command is not stored.
+    """
     if context.format >= 3 and _permits(update, ALL_STEPS):
         retain(context, update, ALL_STEPS)
         context.actions.append(PermitsRetained(update.id))
 
 
-def apply_release(context: ApplyContext, command: c.ReleasePermits) -> None:
+def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> None:
     """Release the oldest set of permits that was retained for the step. A retried step can have several."""
     if not 0 <= command.step < 1 << 8 * STEP_BYTES:
         return

@@ -65,9 +65,11 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
 
 
 def _give_up_permit_without_numbers(context: ApplyContext, update: InvocationUpdate, use: Use) -> None:
-    """A step needs no permit of a limit that its handler holds, unless only the step knows the limit's numbers.
+    """Release the handler's permit of a limit whose numbers only its step knows.
 
-    The handler was then admitted without a check, so it releases its permit and the step queues for one."""
+    A step normally needs no permit of a limit that its handler holds. But here the handler was admitted without a
+    check, so it releases its permit and the step queues for one.
+    """
     flow = update.row.flow
     if flow is None or use.declared.is_none:
         return
@@ -92,7 +94,7 @@ def release(context: ApplyContext, update: InvocationUpdate, number: int) -> Non
         permits.leave_step(context, update.id, permit)
 
 
-def apply_taken(context: ApplyContext, command: c.LimitTaken) -> None:
+def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None:
     update = load(context, command.id)
     permit = None if update is None else _permit_of(update, command.step)
     if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:

@@ -14,7 +14,7 @@ from holdfast_partition_processor.model.tables import Expiring, StateKey, TimerK
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 
-def store_for(context: ApplyContext, group: bytes, name: bytes, value: bytes, milliseconds: int) -> None:
+def store_with_ttl(context: ApplyContext, group: bytes, name: bytes, value: bytes, milliseconds: int) -> None:
     """Store a state value of the object ``group`` that expires after ``milliseconds``."""
     until_ms = t.clamp_time(context.now_ms + milliseconds)
     timer = _timer_of(group, name)

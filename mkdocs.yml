@@ -74,6 +74,7 @@ nav:
       - Connecting:
           - clients.md
           - fastapi.md
+          - django.md
           - webhooks.md
           - kafka.md
           - databases.md

@@ -265,9 +265,15 @@ class IngestRecord(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    EXECUTE_AT_MS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """greater than the previous record's; there may be gaps"""
     body: _builtins.bytes
+    idempotency_key: _builtins.str
+    """if an invocation with this key exists, the record starts nothing"""
+    execute_at_ms: _builtins.int
+    """start no earlier than this, since 1970 by the leader's clock"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -279,12 +285,16 @@ class IngestRecord(_message.Message):
         target: Global___Target | None = ...,
         body: _builtins.bytes = ...,
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str | None = ...,
+        execute_at_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "headers", b"headers", "offset", b"offset", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "offset", b"offset", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
+    _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__idempotency_key) -> _WhichOneofReturnType__idempotency_key | None: ...
 
 Global___IngestRecord: _TypeAlias = IngestRecord  # noqa: Y015
 

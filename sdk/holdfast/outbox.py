@@ -14,16 +14,26 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, ParamSpec
+from copy import copy
+from datetime import UTC, datetime
+from typing import Any, ParamSpec, TypedDict, Unpack
 
 from holdfast._client.request import encode_body, headers_for
-from holdfast._values.target import checked_handler
+from holdfast._values.target import checked_handler, split_options
+from holdfast._values.wire import require_str
 from holdfast.codec import CODED_HEADER, Codec, encode
 from holdfast.handler import Handler
+from holdfast.retry_policy import When, point_ms, wait_ms
+from holdfast_proto.quantity import DURATION_MS_MAX
 
 P = ParamSpec("P")
 
 TABLE = "holdfast_outbox"
+OPTIONS_MEMBER = "$options"
+"""The member of the column ``headers`` that holds ``idempotency_key`` and ``execute_at_ms``. New columns would need a
+migration, and an earlier reader would ignore them; it refuses a row with this member, whose value is not a string."""
+IDEMPOTENCY_KEY_BYTES_MAX = 1_024
+"""The nodes' limit. Checking it here fails the app's transaction, instead of leaving a refused row."""
 _COLUMNS = ("service", "handler", "key", "body", "data", "headers")
 _SCHEMAS = {
     "postgresql": """\
@@ -64,6 +74,8 @@ INSERT INTO holdfast_outbox_reader
     SELECT lower(hex(randomblob(16))), 0 WHERE NOT EXISTS (SELECT 1 FROM holdfast_outbox_reader);
 """,
 }
+DATABASES = tuple(_SCHEMAS)
+"""The names of the supported databases."""
 
 
 def schema(database: str) -> str:
@@ -71,6 +83,21 @@ def schema(database: str) -> str:
     if database not in _SCHEMAS:
         raise ValueError(f"the outbox supports {' and '.join(_SCHEMAS)}, not {database!r}")
     return _SCHEMAS[database]
+
+
+class OutboxOptions(TypedDict, total=False):
+    """The options of a row."""
+
+    delay: When
+    """Start after this delay, counted from the call of `send` by this machine's clock, or at a timezone-aware datetime.
+    The invocation never starts before the commit."""
+    idempotency_key: str
+    """Rows and calls with the same key start the handler once."""
+    headers: Mapping[str, str]
+    """Headers for the handler, which reads them as ``ctx.headers``."""
+
+
+_OPTION_NAMES = frozenset(OutboxOptions.__annotations__)
 
 
 def send(connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -96,18 +123,36 @@ def send_by_name(
     return _PLAIN.send_by_name(connection, service, handler, body, key=key, headers=headers)
 
 
+def options(**options: Unpack[OutboxOptions]) -> Outbox:
+    """Return `send` and `send_by_name` with options: ``outbox.options(delay="1h").send(db, remind, order)``."""
+    return _PLAIN.options(**options)
+
+
 class Outbox:
     """`send` and `send_by_name` for an app that uses a codec: ``Outbox(codec).send(db, place, order)``. The argument is
     encoded before it is written, so neither the table nor the nodes hold it in plain text."""
 
     def __init__(self, codec: Codec | None = None) -> None:
         self._codec = codec
+        self._options: OutboxOptions = {}
+
+    def options(self, **options: Unpack[OutboxOptions]) -> Outbox:
+        """See `options`."""
+        if unknown := options.keys() - _OPTION_NAMES:
+            known = ", ".join(sorted(_OPTION_NAMES))
+            raise TypeError(f"unknown outbox option {', '.join(sorted(unknown))}; the options are {known}")
+        changed = copy(self)
+        changed._options = {**self._options, **options}
+        return changed
 
     def send(self, connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """See `send`."""
+        """See `send`. As with a client, a keyword that is not a parameter of the handler may be an option."""
         checked_handler(handler)
-        body, headers = handler.encode_input(*args, **kwargs), headers_for({}, handler.content_type)
-        return _insert(connection, handler.service, handler.name, handler.key, body, headers, self._codec)
+        given: Any = split_options(handler, kwargs, _OPTION_NAMES)
+        options = self.options(**given)._options
+        body = handler.encode_input(*args, **kwargs)
+        headers = headers_for(options.get("headers", {}), handler.content_type)
+        return _insert(connection, handler.service, handler.name, handler.key, body, headers, options, self._codec)
 
     def send_by_name(
         self,
@@ -121,12 +166,31 @@ class Outbox:
     ) -> Any:
         """See `send_by_name`."""
         encoded, content_type = encode_body(body)
-        return _insert(
-            connection, service, handler, key, encoded, headers_for(headers or {}, content_type), self._codec
-        )
+        merged = headers_for({**self._options.get("headers", {}), **(headers or {})}, content_type)
+        return _insert(connection, service, handler, key, encoded, merged, self._options, self._codec)
 
 
 _PLAIN = Outbox()
+
+
+def _stored_options(options: OutboxOptions) -> dict[str, str | int]:
+    """Return the value of `OPTIONS_MEMBER`. Raises TypeError, ValueError."""
+    stored: dict[str, str | int] = {}
+    key: str | None = options.get("idempotency_key")
+    if key is not None:
+        stored["idempotency_key"] = key = require_str(key, "the idempotency key")
+        if not 0 < len(key.encode()) <= IDEMPOTENCY_KEY_BYTES_MAX:
+            raise ValueError(
+                f"the idempotency key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(key.encode())}"
+            )
+    delay = options.get("delay", 0)
+    now_ms = point_ms(datetime.now(UTC))
+    start_ms = point_ms(delay) if isinstance(delay, datetime) else now_ms + wait_ms(delay, "delay")
+    if start_ms - now_ms > DURATION_MS_MAX:
+        raise ValueError(f"delay must be at most a hundred years, got {delay!r}")
+    if start_ms > now_ms:
+        stored["execute_at_ms"] = start_ms
+    return stored
 
 
 def _insert(
@@ -135,7 +199,8 @@ def _insert(
     handler: str,
     key: str | None,
     body: bytes,
-    headers: Mapping[str, str],
+    headers: Mapping[str, object],
+    options: OutboxOptions,
     codec: Codec | None,
 ) -> Any:
     text, data = None, None
@@ -145,6 +210,8 @@ def _insert(
         text = body.decode()
     elif body:
         data = body
+    if stored := _stored_options(options):
+        headers = {**headers, OPTIONS_MEMBER: stored}
     values = (service, handler, key, text, data, json.dumps(headers) if headers else None)
     insert = f"INSERT INTO {TABLE} ({', '.join(_COLUMNS)}) VALUES "
     libraries = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}

@@ -167,7 +167,10 @@ class IngestStream:
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
         # A record must map to the same partition whenever it is sent, and to whichever node.
         routed = sha256(self._producer + record.offset.to_bytes(8, "big")).digest()[:PARTITION_KEY_BYTES]
-        partition, invoke = self._ingress.ingested(callee, of_grpc(headers.items()), content_type, record.body, routed)
+        key = record.idempotency_key if record.HasField("idempotency_key") else None
+        partition, invoke = self._ingress.ingested(
+            callee, of_grpc(headers.items()), content_type, record.body, routed, key, record.execute_at_ms
+        )
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 
     def _not_delivered(self, partition: int) -> None:

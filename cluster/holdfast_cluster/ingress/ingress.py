@@ -316,17 +316,23 @@ class Ingress:
         self._ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
     def ingested(
-        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, routed: bytes
-    ) -> tuple[int, Invoke]:
+        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, routed: bytes,
+        idempotency_key: str | None, execute_at_ms: int,
+    ) -> tuple[int, Invoke]:  # fmt: skip
         """Return the partition and the command for an ingested record. Raises IngressError.
 
-        The partition follows from the target's key, or else from the partition key ``routed``. Limits are ignored here:
-        they can change, and a repeated record is recognised only by the partition that received it first.
+        The partition follows from the target's key or the idempotency key, or else from the partition key ``routed``.
+        Limits are ignored here: they can change, and a repeated record is recognised only by the partition that
+        received it first.
         """
+        if execute_at_ms and execute_at_ms - self.clock_ms() > DURATION_MS_MAX:
+            raise bad_request(
+                f"execute_at_ms {execute_at_ms} is more than a hundred years away; is it in milliseconds?"
+            )
         fresh = self._new_id(routed)
-        command = self._command(callee, headers, content_type, body, None, 0, fresh)
+        command = self._command(callee, headers, content_type, body, idempotency_key, execute_at_ms, fresh)
         if command.flow is not None:
-            command = replace(command, id=invocation_id_of(command.target, None, fresh))
+            command = replace(command, id=invocation_id_of(command.target, idempotency_key, fresh))
         return self.router.partition_of(command.id), command
 
     @property

@@ -19,7 +19,7 @@ from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
 
 VERSION_DIGITS = 16
-_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
+LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _OWN_PACKAGES = frozenset({"holdfast", "holdfast_proto", "holdfast_cluster"})
 
 
@@ -120,4 +120,4 @@ def _is_in_app(top: str, path: Path, app_packages: set[str]) -> bool:
     if top and top in app_packages:
         return True
     is_standard = top in sys.stdlib_module_names and path.is_relative_to(Path(ast.__file__).parent)
-    return not is_standard and top not in _OWN_PACKAGES and _LIBRARY_FOLDERS.isdisjoint(path.parts)
+    return not is_standard and top not in _OWN_PACKAGES and LIBRARY_FOLDERS.isdisjoint(path.parts)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from holdfast.codec import CODED_HEADER, decode
 from holdfast.handler import Handler
 from holdfast_cluster.sources.outbox import reader
 from holdfast_cluster.sources.outbox.reader import OutboxReader
+from holdfast_cluster.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.sources.outbox.table import table_of
 from holdfast_proto.text import Unreadable
 from tests.cluster.sources.fake_node import Node
@@ -92,6 +95,48 @@ def test_a_row_holds_the_request_that_a_client_would_send(db: sqlite3.Connection
         ("account", "deposit", "bob", "7", None),
     ]
     assert rows(db, "headers")[3] == ('{"who": "me", "content-type": "application/json"}',)
+
+
+def test_options_reach_the_record_and_not_the_handler(db: sqlite3.Connection) -> None:
+    new_year = datetime(2099, 1, 1, tzinfo=UTC)
+    outbox.options(delay=new_year, idempotency_key="a", headers={"Who": "me"}).send(db, deposit["ada"], 1)
+    before_ms = time.time() * 1000
+    outbox.send(db, deposit["ada"], 2, delay="1h")
+    after_ms = time.time() * 1000
+    outbox.options(idempotency_key="c", delay=-5).send_by_name(db, "account", "deposit", 3, key="ada")
+    first, second, third = [record_of(row) for row in rows(db, "service, handler, key, body, data, headers")]
+    assert (first.idempotency_key, first.execute_at_ms) == ("a", new_year.timestamp() * 1000)
+    assert dict(first.headers) == {"who": "me", "content-type": "application/json"}
+    assert (second.body, second.HasField("idempotency_key")) == (b"2", False)
+    assert before_ms - 1 <= second.execute_at_ms - 3_600_000 <= after_ms + 1
+    assert (third.idempotency_key, third.execute_at_ms) == ("c", 0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"delay": "soon"},
+        {"delay": datetime(2099, 1, 1)},
+        {"delay": 1e11},
+        {"idempotency_key": ""},
+        {"idempotency_key": "k" * 1_025},
+        {"idempotency_key": 7},
+        {"dealy": 1},
+    ],
+)
+def test_an_invalid_option_writes_no_row(db: sqlite3.Connection, options: dict[str, Any]) -> None:
+    with pytest.raises((TypeError, ValueError)):
+        outbox.options(**options).send(db, deposit["ada"], 1)
+    assert rows(db) == []
+
+
+@pytest.mark.parametrize(
+    "headers",
+    ['{"$options": "x"}', '{"$options": {"delay": 5}}', '{"$options": {"execute_at_ms": -1}}', '{"options": {}}'],
+)
+def test_a_row_with_malformed_options_is_invalid(headers: str) -> None:
+    with pytest.raises(InvalidRow, match="its headers"):
+        record_of(("account", "deposit", "ada", "1", None, headers))
 
 
 @pytest.mark.parametrize("as_session", [False, True])

@@ -6,15 +6,25 @@ Apps in any language write these rows, and SQLite stores any type in any column,
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
 
+from holdfast.outbox import OPTIONS_MEMBER
 from holdfast_proto import ingress_pb2 as pb
 
 NAME_CHARACTERS_MAX = 1_024
 """Longest service or handler name. Names of unregistered ones are kept in memory and are part of queries."""
 
-_HEADERS = msgspec.json.Decoder(dict[str, str] | None)
+
+class _Options(msgspec.Struct, forbid_unknown_fields=True):
+    """The value of `OPTIONS_MEMBER`."""
+
+    idempotency_key: str | None = None
+    execute_at_ms: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None = None
+
+
+_HEADERS = msgspec.json.Decoder(dict[str, str | _Options] | None)
 
 
 class InvalidRow(Exception):
@@ -29,7 +39,14 @@ def record_of(columns: Sequence[object]) -> pb.IngestRecord:
         handler=_name("handler", handler),
         key=None if key is None else _text("key", key),
     )
-    return pb.IngestRecord(target=target, body=_payload(body, data), headers=_headers(headers))
+    strings, options = _headers(headers)
+    return pb.IngestRecord(
+        target=target,
+        body=_payload(body, data),
+        headers=strings,
+        idempotency_key=options.idempotency_key,
+        execute_at_ms=options.execute_at_ms,
+    )
 
 
 def _text(column: str, value: object) -> str:
@@ -58,8 +75,15 @@ def _payload(body: object, data: object) -> bytes:
     return data if isinstance(data, bytes) else str(data).encode()
 
 
-def _headers(value: object) -> dict[str, str] | None:
+def _headers(value: object) -> tuple[dict[str, str], _Options]:
+    """Return the headers for the handler, and the row's options."""
+    problem = 'its headers are not of the form {"name": "value"}'
     try:
-        return _HEADERS.decode(_text("headers", value)) if value else None
+        members = (_HEADERS.decode(_text("headers", value)) if value else None) or {}
     except msgspec.DecodeError as error:
-        raise InvalidRow(f'its headers are not of the form {{"name": "value"}}: {error}') from None
+        raise InvalidRow(f"{problem}: {error}") from None
+    options = members.pop(OPTIONS_MEMBER, _Options())
+    strings = {name: member for name, member in members.items() if isinstance(member, str)}
+    if isinstance(options, str) or len(strings) < len(members):
+        raise InvalidRow(f"{problem}: {OPTIONS_MEMBER} must be an object, and every other member a string")
+    return strings, options

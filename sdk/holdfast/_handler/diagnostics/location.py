@@ -27,7 +27,8 @@ class _Owners(dict[str, bool | None]):
     """Caches the owner of each source file: True for the user, False for a library, None for the SDK and asyncio."""
 
     def __missing__(self, file: str) -> bool | None:
-        found = self[file] = None if file.startswith(_OURS) else not file.startswith(_INSTALLED)
+        is_library = file.startswith(_INSTALLED) or "/site-packages/" in file  # also of the user or a base environment
+        found = self[file] = None if file.startswith(_OURS) else not is_library
         return found
 
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
-from contextvars import Context, copy_context
+from contextlib import AbstractContextManager
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from os import getpid
 from threading import local
@@ -37,6 +38,10 @@ class StepWatch(Protocol):
         """Observe the start of an execution, and return the callback for its end: ``done`` or a wrapper of it."""
         ...
 
+
+THREAD_SCOPE: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("holdfast_thread_scope")
+"""Creates a context manager that a plain ``def`` step runs in. Interceptors run on the event loop, so they set this to
+manage resources that belong to the step's thread."""
 
 _thread_state = local()
 """Holds the ``step`` and ``job`` that the current thread is running."""
@@ -234,7 +239,11 @@ class StepExecutor:
             _thread_state.step, _thread_state.job, step.has_started = step, job, True
             process = getpid()
             try:
-                value = context.run(step.function, *step.args, **step.kwargs)
+                if THREAD_SCOPE in context:
+                    with context[THREAD_SCOPE]():
+                        value = context.run(step.function, *step.args, **step.kwargs)
+                else:
+                    value = context.run(step.function, *step.args, **step.kwargs)
             except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
                 error = _explain_bad_arguments(step, problem)
             finally:

@@ -1,0 +1,80 @@
+"""The command ``manage.py holdfast_worker``."""
+
+from __future__ import annotations
+
+import os
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+from django.db import connections
+
+from holdfast.discovery import check_services
+from holdfast.django._settings import configured_codec, configured_interceptors
+from holdfast.django.connections import DatabaseConnections
+from holdfast.django.discovery import MODULE, find_services, project_version
+from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
+from holdfast.errors import DefinitionError
+from holdfast.retry_policy import to_ms
+
+DEFAULT_NODE = "127.0.0.1:8081"
+
+
+class Command(BaseCommand):
+    help = "Run the Holdfast services and the tasks of the installed apps, as a worker that connects to the cluster."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "--connect",
+            metavar="HOST:PORT",
+            help=f"gRPC addresses of nodes, separated by commas (default: HOLDFAST_CONNECT, or {DEFAULT_NODE})",
+        )
+        parser.add_argument(
+            "--step-threads",
+            type=int,
+            default=STEP_THREADS_MAX,
+            help="most plain def steps and tasks at once; each may hold a database connection (default: %(default)s)",
+        )
+        parser.add_argument(
+            "--handler-threads",
+            type=int,
+            default=HANDLER_THREADS_MAX,
+            help="most plain def handlers in memory (default: %(default)s)",
+        )
+        parser.add_argument(
+            "--shutdown-deadline",
+            type=duration,
+            default=SHUTDOWN_SECONDS,
+            help="time for running steps to finish after SIGTERM, as in 90s (default: %(default)g seconds)",
+        )
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        if options["connect"]:
+            os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
+        try:
+            found = find_services()
+            if not found:
+                raise CommandError(
+                    f"there is nothing to serve: define a service in {MODULE}.py of an installed app, or set a "
+                    "BACKEND in TASKS to 'holdfast.django.tasks.Backend'"
+                )
+            services = check_services(found)
+            connections.close_all()  # Checks and imports may have opened one in this thread, which runs no steps.
+            serve(
+                services,
+                connect=DEFAULT_NODE,
+                version=os.environ.get("HOLDFAST_VERSION") or project_version(services),
+                interceptors=[DatabaseConnections(), *configured_interceptors()],
+                codec=configured_codec(),
+                step_threads=options["step_threads"],
+                handler_threads=options["handler_threads"],
+                shutdown_deadline=options["shutdown_deadline"],
+            )
+        except (DefinitionError, ImproperlyConfigured) as error:
+            raise CommandError(str(error)) from error
+
+
+def duration(text: str) -> float:
+    """Parse a duration into seconds. argparse names this function when it raises ValueError."""
+    return to_ms(text) / 1000

@@ -1,0 +1,1 @@
+"""The migrations that create the outbox and the table of task results."""

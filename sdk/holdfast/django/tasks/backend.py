@@ -1,0 +1,102 @@
+"""The side of the task backend that Django calls: enqueuing tasks and reading their results."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+from urllib.parse import urlencode
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.utils import timezone
+
+from holdfast.django import outbox
+from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, normalize_json, signals, task_backends
+from holdfast.django.tasks.options import parse_options
+from holdfast.service import Service
+
+TASK_ATTRIBUTE_CHARACTERS_MAX = 200
+
+
+class Backend(BaseTaskBackend):
+    """A task backend that enqueues in the current transaction, and whose tasks ``holdfast_worker`` runs.
+
+    ``@task`` creates the backend, possibly before Django has loaded its models. So methods import them when needed.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if apps.apps_ready and not apps.is_installed("holdfast.django"):
+            raise ImproperlyConfigured(f"TASKS[{alias!r}] needs 'holdfast.django' in INSTALLED_APPS")
+        self._options = parse_options(alias, self.options)
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        from holdfast.django.models import TaskRecord
+        from holdfast.django.tasks.results import result_of
+        from holdfast.django.tasks.runner import RUN_HANDLER, TaskRequest
+
+        self.validate_task(task)
+        record = TaskRecord(
+            id=uuid.uuid4(),
+            backend=self.alias,
+            task_path=task.module_path,
+            queue_name=task.queue_name,
+            priority=int(task.priority),
+            run_after=task.run_after,
+            arguments=json.dumps(normalize_json([args, kwargs])),
+            status=Status.READY,
+            enqueued_at=timezone.now(),
+        )
+        result = result_of(record)  # A task that the worker could not import is refused here.
+        attributes = {"task": task.module_path[-TASK_ATTRIBUTE_CHARACTERS_MAX:], "task_id": result.id}
+        headers = {
+            "x-holdfast-priority": str(priority_level(task.priority)),
+            "x-holdfast-attributes": urlencode(attributes),
+        }
+        database = self._options.database
+        # Without USE_TZ, run_after is naive, and Django has set the process's time zone to TIME_ZONE.
+        sender = outbox.options(
+            using=database, headers=headers, delay=task.run_after.astimezone() if task.run_after else 0
+        )
+        with transaction.atomic(using=database):
+            record.save(using=database, force_insert=True)
+            sender.send_by_name(self._options.service, RUN_HANDLER, asdict(TaskRequest(result.id, task.queue_name)))
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        from holdfast.django.models import TaskRecord
+        from holdfast.django.tasks.results import result_of
+
+        try:
+            record = TaskRecord.objects.using(self._options.database).get(
+                id=uuid.UUID(str(result_id)), backend=self.alias
+            )
+        except (ValueError, TaskRecord.DoesNotExist):
+            raise exceptions.TaskResultDoesNotExist(result_id) from None
+        return result_of(record)
+
+    def service(self) -> Service:
+        """Return the service that runs this backend's tasks."""
+        from holdfast.django.tasks.runner import TaskRunner
+
+        return TaskRunner(self.alias, self._options, type(self)).service()
+
+
+def priority_level(priority: int) -> int:
+    """Map Django's priority, from 100 (first) to -100, to Holdfast's, from 1 (first) to 5."""
+    return 1 + sum(priority < lowest for lowest in (50, 1, 0, -49))
+
+
+def task_services() -> list[Service]:
+    """Return a service for each Holdfast backend in the setting TASKS."""
+    return [backend.service() for backend in task_backends.all() if isinstance(backend, Backend)]

@@ -1,0 +1,37 @@
+"""Converts a stored task record into Django's ``TaskResult``."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from django.utils.module_loading import import_string
+
+from holdfast.django.models import TaskRecord
+from holdfast.django.tasks._api import base
+
+
+def result_of(record: TaskRecord) -> Any:
+    """Return the record as a TaskResult. Raises an error if its task is no longer defined, or no longer valid."""
+    task = import_string(record.task_path)
+    if not isinstance(task, base.Task):
+        raise ImportError(f"{record.task_path} is not a task; @task must be its outermost decorator")
+    args, kwargs = json.loads(record.arguments)
+    result = base.TaskResult(
+        task=task.using(
+            priority=record.priority, queue_name=record.queue_name, run_after=record.run_after, backend=record.backend
+        ),
+        id=str(record.id),
+        status=base.TaskResultStatus(record.status),
+        enqueued_at=record.enqueued_at,
+        started_at=record.started_at,
+        last_attempted_at=record.last_attempted_at,
+        finished_at=record.finished_at,
+        args=args,
+        kwargs=kwargs,
+        backend=record.backend,
+        errors=[base.TaskError(**error) for error in json.loads(record.errors)],
+        worker_ids=json.loads(record.worker_ids),
+    )
+    object.__setattr__(result, "_return_value", json.loads(record.return_value))  # Django has no other way to set it.
+    return result

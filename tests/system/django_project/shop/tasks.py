@@ -1,0 +1,49 @@
+import time
+from pathlib import Path
+
+import django
+
+from holdfast import TerminalError
+from tests.system.django_project.shop.models import Note
+
+if django.VERSION >= (6, 0):
+    from django.tasks import task
+else:
+    from django_tasks import task
+
+
+@task
+def write(text, *, times=1):
+    Note.objects.create(text=text.replace("\0", ""))
+    return {"text": text * times}
+
+
+@task
+async def write_async(text):
+    return (await Note.objects.acreate(text=text)).text
+
+
+@task
+def divide(dividend, divisor):
+    return dividend / divisor
+
+
+@task
+def unserialisable():
+    return object()
+
+
+@task
+def wait_for(path):
+    while not Path(path).exists():
+        time.sleep(0.01)
+    return "released"
+
+
+@task(backend="retrying", takes_context=True)
+def succeed_at(context, attempt):
+    if attempt == 0:
+        raise TerminalError("never")
+    if context.attempt < attempt:
+        raise ConnectionError(f"attempt {context.attempt}")
+    return context.attempt

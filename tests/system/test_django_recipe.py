@@ -1,0 +1,41 @@
+"""Follows the recipe in docs/django.md from an empty folder, with a node on free ports."""
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from examples.demo.processes import Process
+from tests.repository.documents import blocks
+from tests.repository.sources import ROOT
+from tests.waiting import eventually
+
+
+@pytest.mark.slow
+def test_the_recipe_runs_a_handler(running, tmp_path):
+    _, create, services, start, send, tasks = (block.text for block in blocks(ROOT / "docs/django.md"))
+    folder = tmp_path / "project"
+    folder.mkdir()
+    address = f"127.0.0.1:{running.port + 1}"
+    environment = {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "HOLDFAST_CONNECT": address,
+        "HOLDFAST_ADDRESS": address,
+    }
+
+    def run(script):
+        subprocess.run(["sh", "-ec", script], cwd=folder, env={**os.environ, **environment}, check=True, timeout=100)
+
+    run(create)
+    (folder / "shop/services.py").write_text(services)
+    with (folder / "mysite/settings.py").open("a") as settings:
+        settings.write(tasks)
+    for name, line in zip(("outbox", "worker"), start.splitlines()[1:], strict=True):
+        running.endpoints.append(Process(name, shlex.split(line), tmp_path / f"{name}.log", environment, folder))
+        running.endpoints[-1].start()
+    run(send)
+    eventually(lambda: "activated user 1" in (tmp_path / "worker.log").read_text(), "the handler has run")
+    assert "serving accounts, django-tasks.default" in (tmp_path / "worker.log").read_text()

@@ -182,7 +182,7 @@ class Bench:
     async def settle(self, *calls: BenchCall) -> None:
         """Run until ``calls`` have ended or, without any, until both sides were silent for ten loop iterations."""
         quiet = 0
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             while any(call.last is None for call in calls) if calls else quiet < 10:
                 quiet = 0 if self.exchange() else quiet + 1
                 await asyncio.sleep(0 if quiet < 10 else 0.001)

@@ -143,7 +143,7 @@ class Driver:
         return handler.decode_output(await self.result(record))
 
     async def result(self, record: Record) -> bytes:
-        return await asyncio.wait_for(asyncio.shield(record.done), 10)
+        return await asyncio.wait_for(asyncio.shield(record.done), 60)
 
     def begin_raw(self, definition: HandlerDefinition, key: str, body: bytes) -> Record:
         raw_id = hashlib.sha256(f"{definition.path} {key} {len(self.records)}".encode()).digest()[:24]

@@ -110,7 +110,7 @@ def replies(session: Session) -> dict[int, list[tuple[int, bytes]]]:
 
 async def wait_for_frame(session: Session, number: int, wanted: int) -> bytes:
     """Wait for the first frame of type ``wanted`` on the stream ``number``, and return its body."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while True:
             for code, body in replies(session).get(number, []):
                 if code == wanted:

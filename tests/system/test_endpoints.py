@@ -52,7 +52,9 @@ def test_a_hanging_step_blocks_no_other_call_and_can_be_killed(site: Site) -> No
 
 def test_an_invocation_resumes_when_the_code_matches_its_journal_again(site: Site) -> None:
     invocation = site.send("/misbehaving/diverge_until_release", "diverge")
-    eventually(lambda: "has recorded" in site.invocation(invocation).last_failure, "the mismatch is reported")
+    eventually(
+        lambda: "does not match the journal" in site.invocation(invocation).last_failure, "the mismatch is reported"
+    )
     release(site, "diverge")
     assert site.result(invocation) == 1
 

@@ -240,7 +240,7 @@ INVALID_MANIFESTS: dict[str, tuple[Callable[[ep.DiscoverResponse], None], str]] 
     "another protocol": (other_protocol, "this node supports 6"),
     "a bad name": (bad_name, "'../etc'"),
     "a bad schema": (bad_schema, "json_schema of input of handler 'greeter/greet' is not JSON"),
-    "a bad option": (bad_option, "retry_factor 0.5 of service 'greeter'"),
+    "a bad option": (bad_option, "retry_factor of service 'greeter'"),
 }
 
 

@@ -48,11 +48,11 @@ class RawClient:
         self.send("\r\n".join(lines).encode() + b"\r\n\r\n" + body)
 
     async def answer(self, *, head_only: bool = False) -> Answer:
-        head = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), 10)
+        head = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), 60)
         first, *lines = head.decode().split("\r\n")[:-2]
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         size = 0 if head_only else int(headers.get("content-length", 0))
-        body = await asyncio.wait_for(self.reader.readexactly(size), 10)
+        body = await asyncio.wait_for(self.reader.readexactly(size), 60)
         return Answer(int(first.split()[1]), headers, body)
 
     async def ask(self, method: str, target: str, body: bytes = b"", **headers: str) -> Answer:

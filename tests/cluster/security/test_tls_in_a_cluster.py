@@ -36,7 +36,7 @@ def test_a_node_with_another_nodes_certificate_cannot_join(tmp_path: Path) -> No
         for node in (*cluster.nodes[:2], stranger):
             node.start()
         first = cluster.nodes[0]
-        eventually(lambda: "that of node-4, not of node-3" in first.log.read_text(), "it is shut out", 60, first)
+        eventually(lambda: "is for node-4, not for node-3" in first.log.read_text(), "the node is refused", 60, first)
         assert "connected with node node-3" not in first.log.read_text()
         stranger.stop()
         cluster.nodes[2].start()

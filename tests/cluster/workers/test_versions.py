@@ -13,7 +13,11 @@ from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker
 from tests.waiting import until
 
-ONE_ATTEMPT = {"retry": RetryPolicy(max_attempts=1), "on_max_attempts": "kill"}
+ONE_ATTEMPT = {
+    "retry": RetryPolicy(max_attempts=1, initial_interval="1h", max_interval="1h"),
+    "on_max_attempts": "kill",
+}
+"""With these options, a counted failure kills the invocation, and only an event ends a back-off in time."""
 
 
 @pytest.fixture(scope="module")
@@ -162,29 +166,25 @@ async def test_status_shows_invocations_without_a_worker_and_its_command_moves_t
     async with worker(node, "left-2", labelled("left", "new", **ONE_ATTEMPT)):
         finishing = asyncio.create_task(finish(node, woken))
         await soon(lambda: [each for each in troubles_of(node, "left-1") if each["nodes"]], "a failed attempt")
-        shown = await command(node, "status")
-        assert re.search(r"version left-1 has no worker.*; 2 invocations wait", shown)
-        move = re.search(r"version left-1 .*\n.*`holdfast (invocations resume [^`]*)`", shown)[1]
+        shown = r"version left-1 has no worker.*; 2 invocations wait.*\n.*`holdfast (invocations resume [^`]*)`"
+        move = (await soon(lambda: re.search(shown, node.done("status")), "both invocations are shown"))[1]
         await command(node, *shlex.split(move), "--yes")
         assert await finishing == await finish(node, suspended) == ["old", "new"]
         await soon(lambda: not troubles_of(node, "left-1"), "the trouble ends")
 
 
 async def test_a_call_waits_for_a_worker_without_using_up_retries_and_goes_to_the_next_version(node):
-    options = {
-        "retry": RetryPolicy(max_attempts=1, initial_interval="1h", max_interval="1h"),
-        "on_max_attempts": "kill",
-    }
-    async with worker(node, "gap-1", labelled("gap", "old", **options)):
+    async with worker(node, "gap-1", labelled("gap", "old", **ONE_ATTEMPT)):
         pass
     async with Client(node.address) as client:
         sent = await client.send_by_name("gap", "who")
         await soon(lambda: [each for each in troubles_of(node, "gap-1") if each["invocations"]], "the call waits")
-        async with worker(node, "gap-2", labelled("gap", "new", **options)), asyncio.timeout(60):
+        async with worker(node, "gap-2", labelled("gap", "new", **ONE_ATTEMPT)), asyncio.timeout(60):
             assert await sent.result() == "new"
 
 
-async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node):
+async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node, monkeypatch):
+    monkeypatch.setattr("holdfast._connector.ACKNOWLEDGE_SECONDS_MAX", 60)
     started, release = asyncio.Event(), asyncio.Event()
 
     def draining(label):

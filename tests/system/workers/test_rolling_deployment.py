@@ -96,7 +96,7 @@ class Load:
             client.result()
 
 
-@pytest.mark.slow(20)
+@pytest.mark.slow(15)
 @short_and_long("rounds", 1, 6)
 def test_nothing_is_lost_in_a_fail_over_and_a_rolling_deployment(rounds, tmp_path):
     with ExitStack() as stack:

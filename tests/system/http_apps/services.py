@@ -17,7 +17,20 @@ from typing import Any
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from holdfast import Context, Limit, ObjectContext, RetryPolicy, Service, VirtualObject, asgi, aws_lambda, needs
+from holdfast import (
+    Context,
+    Interceptor,
+    Limit,
+    ObjectContext,
+    Proceed,
+    RetryPolicy,
+    Service,
+    StepCall,
+    VirtualObject,
+    asgi,
+    aws_lambda,
+    needs,
+)
 from tests.programs.interpreter import SERVICES
 from tests.programs.trees import RETRY
 
@@ -80,6 +93,33 @@ async def chatty(ctx: Context, count: int) -> None:
         await ctx.emit("x" * 500_000)
 
 
+def mark(directory: str, name: str) -> None:
+    Path(directory, name).touch()
+
+
+async def until_cancelled(directory: str) -> None:
+    mark(directory, "started")
+    try:
+        await asyncio.sleep(100)
+    finally:
+        mark(directory, "stopped")
+
+
+@features.handler
+async def hangs(ctx: Context, directory: str) -> None:
+    await ctx.run(until_cancelled, directory)
+
+
+@features.handler
+async def impatient(ctx: Context, directory: str) -> str:
+    """Give up on a step that is queued behind a limit of 0."""
+    try:
+        await asyncio.wait_for(ctx.step(limit=Limit(name="closed"))(mark, directory, "ran"), 0.05)
+    except TimeoutError:
+        return "gave up"
+    return "ran"
+
+
 @clock.handler
 async def tick(ctx: ObjectContext) -> None:
     ctx.set("ticked", True)
@@ -103,6 +143,11 @@ class Salted:
         return data[8:][::-1]
 
 
+class Exclaims(Interceptor):
+    async def step(self, step: StepCall, proceed: Proceed) -> Any:
+        return await proceed() + "!"
+
+
 def opened_at() -> float:
     return time.time()
 
@@ -123,12 +168,13 @@ async def shout(ctx: Context, text: str) -> str:
 
 coded.schedule(shout, every="1000 h", input="secret")
 
+CODED = {"codec": Salted(), "interceptors": [Exclaims()]}
 ALL = [*SERVICES, features, clock]
-app = Starlette(routes=[Mount("/main", asgi.app(ALL)), Mount("/coded", asgi.app([coded], codec=Salted()))])
+app = Starlette(routes=[Mount("/main", asgi.app(ALL)), Mount("/coded", asgi.app([coded], **CODED))])
 
 
 def run_function(port: int) -> None:
-    functions = {"/main": aws_lambda.handler(ALL), "/coded": aws_lambda.handler([coded], codec=Salted())}
+    functions = {"/main": aws_lambda.handler(ALL), "/coded": aws_lambda.handler([coded], **CODED)}
 
     class Runtime(BaseHTTPRequestHandler):
         def do_POST(self) -> None:

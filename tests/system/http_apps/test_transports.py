@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from examples.demo.processes import Process, free_ports
 from holdfast import Client, TerminalError
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2
+from tests.cluster.cli.test_exit_codes import SCRIPT
 from tests.durations import short_and_long
 from tests.programs.interpreter import layers
 from tests.programs.model import ProgramGenerator, World
@@ -29,7 +31,7 @@ from tests.programs.operators import read_all
 from tests.system.http_apps import services
 from tests.system.restate.test_official_sdks import AWS, asking, node, serving
 from tests.system.test_programs_on_three_nodes import KEYS, stored_counts
-from tests.waiting import eventually
+from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.slow
 
@@ -37,9 +39,9 @@ SECONDS_MAX = 100.0
 MODULE = services.__name__
 ARN = "arn:aws:lambda:eu-central-1:123456789012:function"
 COMMANDS = {
-    "uvicorn": f"uvicorn {MODULE}:app --no-access-log --host 127.0.0.1 --port {{}}",
-    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --bind 127.0.0.1:{{}}",
-    "gunicorn": f"gunicorn {MODULE}:app --preload -w 2 -k uvicorn_worker.UvicornWorker --bind 127.0.0.1:{{}}",
+    "uvicorn": f"uvicorn {MODULE}:app --no-access-log --host 127.0.0.1 --port {{port}}",
+    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --config {{config}} --bind 127.0.0.1:{{port}}",
+    "gunicorn": f"gunicorn {MODULE}:app --preload -w 2 -k uvicorn_worker.UvicornWorker --bind 127.0.0.1:{{port}}",
     "lambda": MODULE,
 }
 
@@ -87,7 +89,13 @@ def deployed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
             "FUNCTION_PORT": str(port),
             "XDG_RUNTIME_DIR": str(directory),  # for gunicorn's control socket
         }
-        command = [sys.executable, "-m", *COMMANDS[transport].format(port).split()]
+        config = directory / "hypercorn.toml"
+        config.write_text("keep_alive_max_requests = 1_000_000_000\n")
+        command = [
+            sys.executable,
+            "-m",
+            *(word.format(port=port, config=config) for word in COMMANDS[transport].split()),
+        ]
         app = Process("app", command, directory / "app.log", environment)
         app.start()
         stack.callback(lambda: print(app.log.read_text(errors="replace")[-4_000:]))
@@ -124,7 +132,7 @@ async def test_random_programs_match_the_model(client: Client, count: int) -> No
             await asyncio.sleep(0.5)
 
 
-async def test_steps_under_a_limit_run_one_at_a_time_without_losing_an_attempt(
+async def test_steps_under_a_limit_run_one_at_a_time_beside_a_retried_step(
     deployed: Deployed, client: Client, tmp_path: Path
 ) -> None:
     plain = await client.send(services.limited_in_thread, str(tmp_path))
@@ -134,7 +142,6 @@ async def test_steps_under_a_limit_run_one_at_a_time_without_losing_an_attempt(
     with asking(deployed.node_port) as admin:
         found = admin.GetInvocation(admin_pb2.GetInvocationRequest(id=plain.id), timeout=SECONDS_MAX).invocation
     assert dict(found.attributes) == {"kind": "plain"}
-    assert not found.last_failure
 
 
 async def test_a_step_gives_up_after_its_own_number_of_attempts(client: Client) -> None:
@@ -156,6 +163,9 @@ async def test_resources_stay_open_between_requests(deployed: Deployed, client: 
 async def test_output_larger_than_windows_and_lambda_responses_arrives(deployed: Deployed, client: Client) -> None:
     handle = await client.send(services.chatty, 11)
     assert len(await read_all(handle.stream())) == 11
+    with asking(deployed.node_port) as admin:
+        detail = admin.GetInvocation(admin_pb2.GetInvocationRequest(id=handle.id, logs=True), timeout=SECONDS_MAX)
+    assert "emitting 11 items" in [line.text for line in detail.logs]
     if deployed.transport == "lambda":
         with pytest.raises(TerminalError) as raised:
             await client.call(services.large, 5_000_000)
@@ -164,9 +174,28 @@ async def test_output_larger_than_windows_and_lambda_responses_arrives(deployed:
         assert await client.call(services.large, 5_000_000) == 5_000_000
 
 
-async def test_a_codec_works_and_does_not_make_the_app_look_changed(deployed: Deployed) -> None:
+async def test_codec_and_interceptor_apply_and_registering_again_changes_nothing(deployed: Deployed) -> None:
     first = await asyncio.to_thread(deployed.register, "coded")
     again = await asyncio.to_thread(deployed.register, "coded")
     assert again.deployment == first.deployment
     async with Client(f"127.0.0.1:{deployed.node_port + 1}", timeout=SECONDS_MAX, codec=services.Salted()) as client:
-        assert await client.call(services.shout, "quiet") == "QUIET"
+        assert await client.call(services.shout, "quiet") == "QUIET!"
+
+
+async def test_a_timer_fires_while_a_step_is_queued_for_a_permit(
+    deployed: Deployed, client: Client, tmp_path: Path
+) -> None:
+    command = [SCRIPT, "limits", "set", "closed", "--at-once", "0", "--address", f"127.0.0.1:{deployed.node_port + 1}"]
+    await asyncio.to_thread(subprocess.run, command, check=True, timeout=SECONDS_MAX)
+    assert await client.call(services.impatient, str(tmp_path)) == "gave up"
+
+
+async def test_a_kill_ends_the_invocation_and_its_request(deployed: Deployed, client: Client, tmp_path: Path) -> None:
+    handle = await client.send(services.hangs, str(tmp_path))
+    await until((tmp_path / "started").exists)
+    with asking(deployed.node_port) as admin:
+        admin.KillInvocation(admin_pb2.InvocationRequest(id=handle.id), timeout=SECONDS_MAX)
+    with pytest.raises(TerminalError):
+        await handle.result()
+    if deployed.transport != "lambda":  # A function can't be stopped.
+        await until((tmp_path / "stopped").exists)

@@ -141,6 +141,15 @@ def test_plain_and_async_steps_leave_no_connection_open(shop):
     eventually(lambda: not query(sessions), "the worker has closed its connections")
 
 
+def test_a_step_that_times_out_in_a_query_closes_its_connection_afterwards(shop):
+    with transaction.atomic():
+        query("SELECT pg_advisory_xact_lock(7)")
+        with pytest.raises(TerminalError, match="took longer"):
+            shop.client.call(shop.services.time_out)
+    sessions = "SELECT pid FROM pg_stat_activity WHERE application_name = 'worker'"
+    eventually(lambda: not query(sessions), "the worker has closed its connections")
+
+
 def test_persistent_connections_are_reused(shop):
     calls = STEP_THREADS + 1
     assert len({shop.client.call(shop.services.session) for _ in range(calls)}) < calls
@@ -244,6 +253,19 @@ def test_cancelling_a_running_task_fails_it(shop, tmp_path):
         assert issubclass(reaches(result, "FAILED").errors[0].exception_class, TerminalError)
     finally:
         (tmp_path / "go").touch()
+
+
+def test_a_task_that_is_cancelled_before_it_starts_fails_at_the_next_check(shop):
+    deferred = shop.tasks.divide.using(run_after=datetime(2099, 1, 1, tzinfo=UTC))
+    cancelled, waiting = deferred.enqueue(1, 1), deferred.enqueue(1, 1)
+    wait_until_sent()
+    (invocation,) = shop.client.find(task_id=cancelled.id)
+    shop.client.cancel(invocation.id)
+    with pytest.raises(TerminalError):
+        shop.client.attach(invocation.id)
+    shop.client.call_by_name("django-tasks.default", "reconcile")
+    assert (reaches(cancelled, "FAILED").attempts, len(cancelled.errors)) == (0, 1)
+    reaches(waiting, "READY")
 
 
 @pytest.mark.parametrize(

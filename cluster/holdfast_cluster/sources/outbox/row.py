@@ -45,7 +45,7 @@ def record_of(columns: Sequence[object]) -> pb.IngestRecord:
         body=_payload(body, data),
         headers=strings,
         idempotency_key=options.idempotency_key,
-        execute_at_ms=options.execute_at_ms,
+        execute_at_ms=options.execute_at_ms or 0,
     )
 
 

@@ -10,10 +10,13 @@ from holdfast import outbox
 
 
 class CreateOutbox(migrations.RunSQL):
-    """Runs the DDL for the database's vendor, and skips a database that the outbox does not support."""
+    """Runs the DDL for the database's vendor, and skips a database that the outbox does not support.
+
+    Reversing it drops nothing, because the tables may be older than the migration, or hold rows that are not sent yet.
+    """
 
     def __init__(self) -> None:
-        super().__init__("", [f"DROP TABLE IF EXISTS {outbox.TABLE}", f"DROP TABLE IF EXISTS {outbox.TABLE}_reader"])
+        super().__init__("", migrations.RunSQL.noop)
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         vendor = schema_editor.connection.vendor

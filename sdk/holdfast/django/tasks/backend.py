@@ -65,7 +65,10 @@ class Backend(BaseTaskBackend):
         database = self._options.database
         # Without USE_TZ, run_after is naive, and Django has set the process's time zone to TIME_ZONE.
         sender = outbox.options(
-            using=database, headers=headers, delay=task.run_after.astimezone() if task.run_after else 0
+            using=database,
+            headers=headers,
+            idempotency_key=result.id,
+            delay=task.run_after.astimezone() if task.run_after else 0,
         )
         with transaction.atomic(using=database):
             record.save(using=database, force_insert=True)
@@ -89,7 +92,7 @@ class Backend(BaseTaskBackend):
         """Return the service that runs this backend's tasks."""
         from holdfast.django.tasks.runner import TaskRunner
 
-        return TaskRunner(self.alias, self._options, type(self)).service()
+        return TaskRunner(self.alias, self._options, type(self)).service
 
 
 def priority_level(priority: int) -> int:

@@ -23,14 +23,16 @@ from holdfast.django.models import TaskRecord
 from holdfast.django.tasks._api import Status, base, normalize_json, signals
 from holdfast.django.tasks.options import BackendOptions
 from holdfast.django.tasks.results import result_of
-from holdfast.errors import TerminalError
+from holdfast.errors import Cancelled, TerminalError
 from holdfast.limit import Limit
 from holdfast.service import Service
 
 logger = logging.getLogger("holdfast.django.tasks")
 
 RUN_HANDLER = "run"
-PURGE_INTERVAL = "1h"
+MAINTENANCE_INTERVAL = "1h"
+RECONCILE_PAGE_RECORDS = 200
+"""Records that one invocation checks, which bounds its journal."""
 SUMMARY_CHARACTERS_MAX = 1_000
 
 
@@ -65,40 +67,53 @@ class Outcome:
 
 
 class TaskRunner:
-    """The handlers and steps of a backend's service. ``sender`` is the sender of Django's task signals."""
+    """The service of a backend, with its handlers and steps. ``sender`` is the sender of Django's task signals."""
 
     def __init__(self, alias: str, options: BackendOptions, sender: type) -> None:
         self._alias = alias
         self._options = options
         self._sender = sender
-
-    def service(self) -> Service:
-        name = self._options.service
-        service = Service(name, documentation=f"Runs the tasks of the Django task backend {self._alias!r}.")
-        service.handler(name=RUN_HANDLER, limit=Limit(self._options.concurrency, name + ":{input.queue}"))(self.run)
-        service.schedule(service.handler(self.purge), every=PURGE_INTERVAL)
-        return service
+        self.service = service = Service(options.service, documentation=f"Runs Django's task backend {alias!r}.")
+        queue_limit = Limit(options.concurrency, options.service + ":{input.queue}")
+        self._run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
+        self._reconcile_handler = service.handler(self.reconcile)
+        service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)
+        service.schedule(service.handler(self.purge), every=MAINTENANCE_INTERVAL)
 
     async def run(self, ctx: Context, request: TaskRequest) -> None:
         """Run a task until it succeeds or its retries are used up."""
         policy, started = self._options.retry, ctx.now()
         for attempt in count(1):
+            outcome, is_final = None, False
             try:
                 if attempt > 1:
                     await ctx.sleep(policy.delay_ms(attempt - 1) / 1000)
                 outcome = await ctx.run(self.execute, request.id)
+                if outcome is None:
+                    return
+                elapsed_ms = int((ctx.now() - started).total_seconds() * 1000)
+                is_final = outcome.error is None or outcome.is_terminal or policy.exhausted(attempt, elapsed_ms)
+                await ctx.run(self.store, request.id, outcome, attempt, is_final)
             except TerminalError as error:  # The invocation was cancelled, or the outcome is too large.
-                await ctx.run(self.store, request.id, Outcome.of_error(error), attempt, True)
+                await ctx.run(self.store, request.id, outcome if outcome and is_final else Outcome.of_error(error))
                 raise
-            if outcome is None:
-                return
-            elapsed_ms = int((ctx.now() - started).total_seconds() * 1000)
-            is_final = outcome.error is None or outcome.is_terminal or policy.exhausted(attempt, elapsed_ms)
-            await ctx.run(self.store, request.id, outcome, attempt, is_final)
             if outcome.error is None:
                 return
             if is_final:
                 raise TerminalError(outcome.summary)
+
+    async def reconcile(self, ctx: Context, after_id: str | None = None) -> None:
+        """Mark the tasks as failed whose invocation was killed, or cancelled before it started."""
+        page = await ctx.run(self.unfinished_ids, after_id)
+        for result_id in page:
+            try:
+                await ctx.output(self._run_handler, idempotency_key=result_id)
+            except Cancelled:  # This invocation was cancelled; the failure of another one is a plain TerminalError.
+                raise
+            except TerminalError as error:
+                await ctx.run(self.store, result_id, Outcome.of_error(error))
+        if len(page) == RECONCILE_PAGE_RECORDS:
+            ctx.send(self._reconcile_handler, page[-1])
 
     async def purge(self, ctx: Context) -> int:
         """Delete the results that are older than the retention, and return their number."""
@@ -123,12 +138,13 @@ class TaskRunner:
             logger.warning("task %s (%s) raised an exception", record.task_path, result_id, exc_info=error)
             return Outcome.of_error(error)
 
-    def store(self, result_id: str, outcome: Outcome, attempt: int, is_final: bool) -> None:
-        """Store the outcome of an attempt. Storing it a second time changes nothing."""
+    def store(self, result_id: str, outcome: Outcome, attempt: int | None = None, is_final: bool = True) -> None:
+        """Store an outcome; a second time changes nothing. Only a final outcome may lack the attempt's number."""
         record = self._unfinished(result_id).first()
         if record is None:
             return
-        errors = json.dumps(json.loads(record.errors)[: attempt - 1] + ([outcome.error] if outcome.error else []))
+        earlier = json.loads(record.errors)[: None if attempt is None else attempt - 1]
+        errors = json.dumps([*earlier, outcome.error] if outcome.error else earlier)
         if not is_final:
             self._update(record, status=Status.READY, errors=errors)
             return
@@ -139,6 +155,12 @@ class TaskRunner:
                 signals.task_finished.send_robust(self._sender, task_result=result_of(record))
             except Exception:
                 logger.exception("task_finished is not sent, because task %s can't be loaded", record.task_path)
+
+    def unfinished_ids(self, after_id: str | None) -> list[str]:
+        records = self._records().filter(finished_at=None).order_by("id")
+        if after_id is not None:
+            records = records.filter(id__gt=after_id)
+        return [str(each) for each in records.values_list("id", flat=True)[:RECONCILE_PAGE_RECORDS]]
 
     def delete_expired(self) -> int:
         deleted: int = self._records().filter(finished_at__lt=timezone.now() - self._options.retention).delete()[0]

@@ -1,5 +1,6 @@
 import asyncio
 
+from asgiref.sync import sync_to_async
 from django.db import connections
 
 from holdfast import Context, RetryPolicy, Service, Workflow, WorkflowContext, WorkflowSharedContext
@@ -33,6 +34,17 @@ async def add(ctx: Context, text: str) -> None:
 @notes.handler
 async def add_many(ctx: Context, text: str) -> None:
     await asyncio.gather(*(ctx.run(step, text) for step in [write, write_async] * 4))
+
+
+@sync_to_async
+def lock() -> None:
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_lock(7)")
+
+
+@notes.handler
+async def time_out(ctx: Context) -> None:
+    await ctx.step(retry=ONCE, timeout=0.2)(lock)
 
 
 @notes.handler

@@ -73,9 +73,7 @@ class ReplicaMaintenance:
             else:
                 forwarded = pb.TrimPartitionRequest(partition=request.partition, node=name, up_to_index=up_to)
                 trimmed = pb.ReplicaTrim.FromString(await self._ask(name, "TrimPartition", forwarded))
-            trimmed.explain_retained_entries = explain_retained_entries(
-                trimmed, up_to, slowest if up_to == match else ""
-            )
+            trimmed.held_back_by = explain_retained_entries(trimmed, up_to, slowest if up_to == match else "")
             return trimmed
 
         replicas = [

@@ -97,7 +97,7 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
         results = _run_on_partitions(node, partitions, name, method, request, "trimming")
     _print_results(
         results, ["partition>", "node", "removed", "freed>", "held back by"],
-        lambda each: [_removed(each), format_rounded_size(each.freed_bytes), each.explain_retained_entries],
+        lambda each: [_removed(each), format_rounded_size(each.freed_bytes), each.held_back_by],
         as_json=as_json,
     )  # fmt: skip
 

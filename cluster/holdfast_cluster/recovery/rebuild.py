@@ -18,6 +18,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
@@ -165,7 +166,7 @@ async def _recover_partition(
 ) -> tuple[LmdbStore, RecoveredGroup]:
     """Return the tables after the last entry of the best usable replica, or empty tables if there is none."""
     tables, name = directory / "partitions" / str(partition), group_name(partition)
-    for survivor in survivors.ranked(partition):
+    for survivor in await _ranked_replicas(survivors, partition, directory):
         async with AsyncExitStack() as on_failure:
             tables.mkdir(parents=True)
             on_failure.callback(shutil.rmtree, tables)
@@ -182,6 +183,34 @@ async def _recover_partition(
                 on_failure.pop_all()
                 return store, RecoveredGroup(name, survivor.identity.node, store.durable_index, store.time_ms)
     return LmdbStore.open(tables, partition=partition), RecoveredGroup(name)
+
+
+async def _ranked_replicas(survivors: Survivors, partition: int, scratch: Path) -> list[Survivor]:
+    """Rank a partition's replicas, placing tables without a log before the first replica that ends earlier.
+
+    Tables hold only committed entries, so such a replica lacks acknowledged data.
+    """
+    ranked: list[tuple[int, Survivor]] = []
+    for survivor in survivors.ranked(partition):
+        if (log := survivor.log(partition)) is not None:
+            ranked.append((log.last, survivor))
+        else:
+            end = await _end_of_tables(survivor, partition, scratch)
+            position = next((number for number, (last, _) in enumerate(ranked) if last < end), len(ranked))
+            ranked.insert(position, (end, survivor))
+    return [survivor for _, survivor in ranked]
+
+
+async def _end_of_tables(survivor: Survivor, partition: int, scratch: Path) -> int:
+    """Return the last entry in a survivor's tables, or 0 if they are unusable. A copy is opened, since that writes."""
+    with TemporaryDirectory(dir=scratch) as copy:
+        _copy_tables(survivor.tables(partition), Path(copy, "data.mdb"))
+        try:
+            store = LmdbStore.open(Path(copy), partition=partition)
+        except (StoreCorrupted, WrongStore):
+            return 0
+        await store.close()
+    return store.durable_index
 
 
 def _copy_tables(source: Path, target: Path) -> None:

@@ -65,7 +65,7 @@ class Survivors:
         """Return the directories with a replica of the group, the most recent first.
 
         This is the order of a Raft election, so the first log contains every entry that any survivor has committed.
-        Tables without a log come last.
+        Tables without a log come last, because their position is known only once they are opened.
         """
 
         def rank(survivor: Survivor) -> tuple[int, int]:
@@ -84,10 +84,16 @@ def open_survivors(paths: Sequence[Path]) -> Iterator[Survivors]:
     """
     directories: dict[Path, Path] = {}  # By resolved path, so that a directory that is named twice is locked once.
     for path in paths:
-        for each in (path, *sorted(found.parent for found in path.glob("processes/*/identity.json"))):
+        for each in (path, *_process_directories(path)):
             directories.setdefault(each.resolve(), each)
     with ExitStack() as stack:
         yield Survivors([_open(path, stack) for path in directories.values()])
+
+
+def _process_directories(path: Path) -> list[Path]:
+    """Return the directories of a server's further processes, except for retired ones and those that never started."""
+    numbered = (each for each in path.glob("processes/*") if each.name.isdigit())
+    return sorted(each for each in numbered if (each / "journal").exists() or (each / "partitions").exists())
 
 
 def _open(path: Path, stack: ExitStack) -> Survivor:

@@ -140,6 +140,28 @@ def test_damaged_tables_give_way_to_an_older_replica(tmp_path):
     assert calls(tmp_path / "new", 1) == [2]
 
 
+@pytest.mark.parametrize(("logged", "expected"), [([1], [1, 2]), ([1, 2, 3], [1, 2, 3])])
+def test_tables_without_their_log_are_preferred_only_to_a_shorter_log(tmp_path, monkeypatch, logged, expected):
+    damaged = tmp_path / "damaged"
+    with monkeypatch.context() as patch:  # This recovery only produces tables that end at entry 2.
+        patch.setattr(rebuild, "INDEX_MARGIN", 0)
+        recover(damaged, survivor(tmp_path / "a", WHOLE | {0: [1, 2]}, cluster="older"), "--yes", cluster="old")
+    shutil.rmtree(damaged / "journal")
+    result = recover(tmp_path / "new", survivor(tmp_path / "b", WHOLE | {0: logged}), damaged, "--yes")
+    assert (result.exit_code, calls(tmp_path / "new", 0)) == (0, expected)
+
+
+def test_a_retired_process_is_ignored_but_one_without_its_identity_is_named(tmp_path):
+    a = survivor(tmp_path / "a", WHOLE)
+    survivor(a / "processes" / "1.retired", {1: [2, 5]})
+    (a / "processes" / "2").mkdir()
+    assert recover(tmp_path / "new", a, "--yes").exit_code == 0
+    assert calls(tmp_path / "new", 1) == [2]
+    (survivor(a / "processes" / "3", {1: [2, 5]}) / "identity.json").unlink()
+    refused = recover(tmp_path / "newer", a, "--yes")
+    assert (refused.exit_code, f"{a}/processes/3" in refused.stderr) == (1, True)
+
+
 def test_tables_without_their_log_are_recovered_and_earlier_names_stay_taken(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     recover(first, survivor(tmp_path / "a", WHOLE), "--yes")

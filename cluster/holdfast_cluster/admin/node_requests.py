@@ -25,6 +25,7 @@ from holdfast_cluster.routing.local_leader import Administration
 from holdfast_cluster.routing.messages import Administer, Administered, Answer, Answered, Asked, Refused, decode, encode
 from holdfast_cluster.routing.router import Router
 from holdfast_log.node.log_node import LogNode
+from holdfast_log.types import server_of
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
@@ -154,9 +155,9 @@ ANSWER_SECONDS_MAX = 2.0
 
 
 async def ask_other_nodes(
-    node: AdminNode, others: NodeRequests | None, method: str, request: bytes = b""
+    node: AdminNode, others: NodeRequests | None, method: str, request: bytes = b"", *, server: str = ""
 ) -> dict[str, bytes | None]:
-    """Run a method on all other nodes, and return their responses by node name.
+    """Run a method on all other nodes, or only on the processes of ``server``, and return the responses by node name.
 
     The response is None for a node that does not respond or does not have the method. ``others`` is None in a cluster
     of one node.
@@ -164,7 +165,7 @@ async def ask_other_nodes(
     if others is None or node.metadata is None:
         return {}
     rows = [row for row in node.metadata.view.nodes.values() if row.name != node.name]
-    names = [row.name for row in rows if row.state is not NodeState.REMOVED]
+    names = [row.name for row in rows if row.state is not NodeState.REMOVED and server in ("", server_of(row.name))]
 
     async def ask(name: str) -> bytes | None:
         try:

@@ -21,15 +21,15 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.cluster.backup import BackupAdmin
-from holdfast_cluster.admin.cluster.findings import trouble_findings
+from holdfast_cluster.admin.cluster.findings import trouble_findings, unresponsive_findings
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
-    RUNNING_COUNTED_MAX,
     TROUBLES_OF_NODE,
     ClusterAdmin,
     cluster_troubles,
     local_troubles,
 )
+from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE, add_other_processes, local_status
 from holdfast_cluster.admin.cluster.pause import (
     PAUSE_PARTITION,
     RESUME_PARTITION,
@@ -89,7 +89,6 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -172,6 +171,7 @@ class AdminServicer:
         self._new_id = IdGenerator(lambda: time.time_ns() // 1_000_000)
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
+            STATUS_OF_NODE: self._serve_status,
             TROUBLES_OF_NODE: self._serve_troubles,
             **node.backup_admin.between_nodes,
             HISTORY_OF_NODE: self._serve_history,
@@ -475,32 +475,32 @@ class AdminServicer:
 
     @operation(READ)
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
-        node = self._node
-        if request.with_findings:
-            troubles, findings, backup = await asyncio.gather(
-                self._troubles_with_stranded(), self.cluster.problems(), node.backup_admin.status()
-            )
-        else:
-            troubles, findings, backup = list((await self._troubles()).troubles), [], None
-        return pb.StatusResponse(
-            version=VERSION,
-            node=node.name,
-            cluster=node.cluster,
-            partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
-            started_at_ms=node.started_at_ms,
-            troubles=troubles,
-            findings=findings,
-            backup=backup,
-        )
+        node, status = self._node, local_status(self._node)
+        if not request.with_findings:
+            status.troubles.extend((await self._troubles()).troubles)
+            return status
+        problems, findings, backup, _ = await asyncio.gather(
+            self._troubles_with_stranded(), self.cluster.problems(), node.backup_admin.status(),
+            add_other_processes(status, node, node.maintenance.others),
+        )  # fmt: skip
+        status.troubles.extend(problems.troubles)
+        status.findings.extend([*findings, *self._unresponsive(problems)])
+        status.backup.CopyFrom(backup)
+        return status
 
     @operation(READ, rest="GET /troubles")
     async def ListTroubles(self, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
         """List what needs an operator's attention in the whole cluster."""
         return await self._troubles()
 
-    async def _troubles_with_stranded(self) -> list[pb.Trouble]:
-        node, troubles = self._node, (await self._troubles()).troubles
-        return await with_stranded_invocations(node, node.maintenance.others, node.deployment_admin, troubles)
+    async def _troubles_with_stranded(self) -> pb.ListTroublesResponse:
+        node, found = self._node, await self._troubles()
+        troubles = await with_stranded_invocations(node, node.maintenance.others, node.deployment_admin, found.troubles)
+        return pb.ListTroublesResponse(troubles=troubles, silent=found.silent)
+
+    def _unresponsive(self, problems: pb.ListTroublesResponse) -> list[pb.Finding]:
+        rows = () if self._node.metadata is None else self._node.metadata.view.nodes.values()
+        return list(unresponsive_findings(problems.silent, {row.name for row in rows if row.alive}))
 
     async def _troubles(self) -> pb.ListTroublesResponse:
         return await cluster_troubles(self._node, self._node.maintenance.others)
@@ -510,7 +510,7 @@ class AdminServicer:
     @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest) -> pb.ClusterStatus:
         status, problems = await asyncio.gather(self.cluster.status(), self._troubles())
-        status.findings.extend(trouble_findings(problems.troubles))
+        status.findings.extend([*trouble_findings(problems.troubles), *self._unresponsive(problems)])
         status.findings.sort(key=lambda finding: -finding.severity)
         return status
 
@@ -662,6 +662,9 @@ class AdminServicer:
         alive = 0 if metadata is None else sum(row.alive for row in metadata.view.nodes.values())
         return "-".join((*parts, f"{led}.{alive}.{unseen}"))
 
+    async def _serve_status(self, _: bytes) -> bytes:
+        return local_status(self._node).SerializeToString()
+
     async def _serve_troubles(self, _: bytes) -> bytes:
         return local_troubles(self._node).SerializeToString()
 
@@ -717,19 +720,6 @@ def _row(storage: Storage, invocation_id: bytes, text: str) -> Invocation:
     if row is None:
         raise unknown_invocation(text)
     return row
-
-
-def _partition_status(number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
-    return pb.PartitionStatus(
-        partition=number,
-        leader=processor.is_leading,
-        term=processor.term,
-        last_index=processor.log.last_index,
-        commit_index=processor.log.commit_index,
-        applied_index=processor.applied_index,
-        durable_index=processor.durable_index,
-        running_invocations=sum(1 for _ in processor.storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX)),
-    )
 
 
 def _updated_http(http: HttpEndpoint | None, request: pb.MoveDeploymentRequest) -> HttpEndpoint | None:

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, Service, SyncClient, Unavailable
+from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.metrics import catalog as metrics
@@ -74,6 +75,7 @@ class Site:
 async def running(directory: Path, nodes: int = 1, backlog: int = BACKLOG, app: bool = True) -> AsyncIterator[Site]:
     first = free_ports(PORTS_PER_NODE * nodes)
     common = {"node.partitions": 1, "invoker.concurrent_attempts_max": SLOTS, "ingress.backlog_max": backlog}
+    common["log.segment_size"] = "1MiB"
     if nodes > 1:
         common["cluster.nodes"] = ",".join(f"n{n}=127.0.0.1:{first + PORTS_PER_NODE * n + 3}" for n in range(nodes))
     own = [
@@ -125,6 +127,21 @@ async def test_a_full_backlog_refuses_new_work_of_that_service_before_the_log(tm
         assert (await relayed).json == 7
         await until(lambda: len(site.ran) >= 8)
         assert sorted(site.ran) == list(range(8))
+
+
+@pytest.mark.slow
+async def test_the_status_names_a_node_that_is_too_busy_to_report_its_problems(tmp_path: Path, monkeypatch) -> None:
+    async def never_respond(self, request: bytes) -> bytes:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(AdminServicer, "_serve_troubles", never_respond)
+    monkeypatch.setattr("holdfast_cluster.admin.node_requests.ANSWER_SECONDS_MAX", 0.05)
+    async with running(tmp_path, nodes=2) as site:
+        busy, metadata = site.leader.name, site.node.metadata
+        await until(lambda: busy in metadata.view.nodes and metadata.view.nodes[busy].alive)
+        for command in (["status"], ["cluster", "status"]):
+            result = await asyncio.to_thread(CliRunner().invoke, cli, [*command, "--address", site.address])
+            assert f"{busy} did not respond" in result.output or f"{busy} has been silent" in result.output
 
 
 async def test_clients_and_producers_wait_until_the_backlog_has_room(tmp_path: Path) -> None:

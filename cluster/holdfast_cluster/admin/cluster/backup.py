@@ -65,7 +65,7 @@ class BackupAdmin:
         if not reports:
             return pb.BackupStatus()
         reported = {group.name: group for report in reports for group in report.groups}
-        unreported = "no leader reports on its backup: it has none, or that node has no backup.url"
+        unreported = "its backup is unknown: it has no leader, or the leader does not respond or has no backup.url"
         groups = [
             reported.get(name) or pb.BackupGroup(name=name, number=number, problem=unreported)
             for number, name in zip(self._groups, map(group_name, self._groups), strict=True)

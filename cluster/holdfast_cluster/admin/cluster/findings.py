@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
 from holdfast_log.types import server_of
@@ -48,6 +48,13 @@ def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=NOTE if is_by_policy else WARNING, message=f"{describe_trouble(trouble)}; {remedy(trouble)}"
         )
+
+
+def unresponsive_findings(silent: Iterable[str], alive: Container[str]) -> Iterator[pb.Finding]:
+    """Report the nodes that count as alive but did not send their problems; `findings` covers the dead ones."""
+    if names := _names(name for name in silent if name in alive):
+        what = f"{names} did not respond in time and may be overloaded or hung"
+        yield pb.Finding(severity=WARNING, message=f"{what}; problems that occur only there are not shown")
 
 
 def _coordination(status: pb.ClusterStatus) -> Iterator[pb.Finding]:

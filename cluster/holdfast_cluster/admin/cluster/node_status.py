@@ -1,0 +1,45 @@
+"""The status of a node's own partitions, and of a whole server with several processes."""
+
+from __future__ import annotations
+
+from holdfast_cluster.admin.cluster.membership import RUNNING_COUNTED_MAX
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_log.types import server_of
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model import tables as t
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.version import VERSION
+
+STATUS_OF_NODE = "StatusOfNode"
+"""The internal method that returns `local_status`."""
+
+
+def local_status(node: AdminNode) -> pb.StatusResponse:
+    return pb.StatusResponse(
+        version=VERSION,
+        node=node.name,
+        cluster=node.cluster,
+        partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
+        started_at_ms=node.started_at_ms,
+    )
+
+
+async def add_other_processes(status: pb.StatusResponse, node: AdminNode, others: NodeRequests | None) -> None:
+    """Extend a process's status to its server, because a client can't choose which process it reaches."""
+    status.node = server_of(node.name)
+    for response in filter(None, (await ask_other_nodes(node, others, STATUS_OF_NODE, server=status.node)).values()):
+        status.partitions.extend(pb.StatusResponse.FromString(response).partitions)
+    status.partitions.sort(key=lambda each: each.partition)
+
+
+def _partition_status(number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
+    return pb.PartitionStatus(
+        partition=number,
+        leader=processor.is_leading,
+        term=processor.term,
+        last_index=processor.log.last_index,
+        commit_index=processor.log.commit_index,
+        applied_index=processor.applied_index,
+        durable_index=processor.durable_index,
+        running_invocations=sum(1 for _ in processor.storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX)),
+    )

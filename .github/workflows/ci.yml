@@ -29,6 +29,9 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2  # `make test` installs its S3 server with it.
+        with:
+          init-shell: none
       - name: Install the programs that tests start
         run: sudo env "PATH=$PATH" tests/install-tools.sh
       - run: .ci/run

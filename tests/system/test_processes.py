@@ -22,11 +22,13 @@ from pathlib import Path
 
 import grpc
 import pytest
+from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
 from examples.demo.client import Client
 from examples.demo.processes import app_process, free_ports, node_process, register
 from holdfast.log import LogClient
+from holdfast_cluster.cli.main import cli
 from holdfast_log.types import server_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc, log_pb2, log_pb2_grpc
@@ -146,8 +148,10 @@ def stack():
 
 
 def is_running(pid: int) -> bool:
+    """A process holds its locks and ports until its last thread has ended, which may be after its main thread."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        return state != "Z" or len(os.listdir(f"/proc/{pid}/task")) > 1
     except OSError:
         return False
 
@@ -176,6 +180,46 @@ def append_through_new_connections(server: Server, count: int) -> list[int]:
     return offsets
 
 
+@pytest.mark.slow(15)
+@pytest.mark.timeout(600)
+def test_two_processes_serve_and_report_as_one_server_and_survive_a_crash(tmp_path, stack):
+    server = stack.enter_context(Server(tmp_path))
+    server.settings.append("log.segment_size=1MiB")
+    server.start(2)
+    assert server.wait_until_ready()["processes"] == {"node-1": "ready", "node-1+1": "ready"}
+    counters = Counters(tmp_path, server, stack)
+    server.wait_for_placement({"node-1": 2, "node-1+1": 2})
+    counters.add_to_all(server)
+    assert append_through_new_connections(server, 6) == list(range(6))
+
+    def both_are_scraped() -> bool:
+        families = list(text_string_to_metric_families(server.get("/metrics")[1]))
+        assert len({family.name for family in families}) == len(families)
+        samples = [sample for family in families for sample in family.samples]
+        assert len({(sample.name, *sorted(sample.labels.items())) for sample in samples}) == len(samples)
+        leading = [
+            each.labels["process"] for each in samples if each.name == "holdfast_partition_leading" and each.value
+        ]
+        return {sample.labels["process"] for sample in samples} == {"0", "1"} and sorted(leading) == list("0011")
+
+    eventually(both_are_scraped, "the metrics cover both processes")
+
+    def status_covers_both() -> bool:
+        status = json.loads(CliRunner().invoke(cli, ["status", "--json", "--address", server.grpc]).stdout)
+        assert status["node"] == "node-1"
+        return [(each["partition"], each["leader"]) for each in status["partitions"]] == [(n, True) for n in range(4)]
+
+    eventually(status_covers_both, "the status lists the partitions of both processes")
+    os.kill(server.pids()["node-1+1"], signal.SIGKILL)
+    counters.add_to_all(server)
+    assert server.stop() == 0
+
+    recover = ["cluster", "recover", str(server.data), "--data-dir", str(tmp_path / "new"), "--dry-run", "--json"]
+    report = CliRunner().invoke(cli, [*recover, "--set", "node.cluster=new", "--set", "log.segment_size=1MiB"])
+    assert Counter(group["node"] for group in json.loads(report.stdout)["groups"]) == {"node-1": 3, "node-1+1": 2}
+
+
+@pytest.mark.long
 @pytest.mark.slow(30)
 @pytest.mark.timeout(600)
 def test_a_single_node_grows_to_two_processes_survives_crashes_and_shrinks_again(tmp_path, stack):
@@ -195,17 +239,6 @@ def test_a_single_node_grows_to_two_processes_survives_crashes_and_shrinks_again
     server.wait_for_placement({"node-1": 2, "node-1+1": 2})
     assert append_through_new_connections(server, 12) == list(range(1, 13))
 
-    def both_are_scraped() -> bool:
-        families = list(text_string_to_metric_families(server.get("/metrics")[1]))
-        assert len({family.name for family in families}) == len(families)
-        samples = [sample for family in families for sample in family.samples]
-        assert len({(sample.name, *sorted(sample.labels.items())) for sample in samples}) == len(samples)
-        leading = [
-            each.labels["process"] for each in samples if each.name == "holdfast_partition_leading" and each.value
-        ]
-        return {sample.labels["process"] for sample in samples} == {"0", "1"} and sorted(leading) == list("0011")
-
-    eventually(both_are_scraped, "the metrics cover both processes")
     second = subprocess.run(server.command(2), capture_output=True, text=True, timeout=SECONDS_MAX)
     assert second.returncode == 2
     assert "another process uses the data directory" in second.stderr
@@ -322,6 +355,40 @@ def test_three_machines_upgrade_to_two_processes_each_and_survive_the_loss_of_on
     assert second.stop() == 0
     assert first.cli("cluster", "remove", "node-2").returncode == 0
     counters.add_to_all(first)
+
+
+@pytest.mark.long
+@pytest.mark.slow(40)
+@pytest.mark.timeout(900)
+def test_a_cluster_is_recovered_from_the_processes_of_one_machine(tmp_path, stack):
+    first, second = servers = run_cluster(stack, tmp_path, 2)
+    for server in servers:
+        server.start(2)
+    for server in servers:
+        server.wait_until_ready()
+    everywhere = {name: 2 for server in servers for name in (server.name, f"{server.name}+1")}
+    first.wait_for_placement(everywhere)
+    counters = Counters(tmp_path, first, stack)
+    counters.add_to_all(first)  # With two replicas, both have whatever is acknowledged.
+    for server in servers:
+        server.process.kill()
+        eventually(lambda server=server: not any(map(is_running, server.pids().values())), "its processes end")
+        server.settings.append("node.cluster=recovered")
+    survivor = second.data.rename(tmp_path / "survivor")
+    shutil.rmtree(first.data)
+
+    settings = [word for each in (*first.settings, "node.name=node-1", "node.processes=2") for word in ("--set", each)]
+    recovered = CliRunner().invoke(
+        cli, ["cluster", "recover", str(survivor), "--data-dir", str(first.data), "--yes", *settings]
+    )
+    assert recovered.exit_code == 0, recovered.output
+    first.start(2)
+    first.wait_until_ready()
+    assert first.cli("cluster", "resume").returncode == 0
+    counters.add_to_all(first)
+    second.start(2)
+    first.wait_for_placement(everywhere)
+    counters.add_to_all(second)
 
 
 @pytest.mark.long

@@ -7,89 +7,26 @@ import random
 import re
 import shutil
 import threading
-from contextlib import asynccontextmanager
-from functools import partial
-from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.backup import archiver, snapshot_sources
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import FolderStore, StoreUnavailable
-from holdfast_cluster.cli.main import cli
-from holdfast_cluster.config.loading import load
-from holdfast_cluster.node.node import Node, clock_ms
+from holdfast_cluster.node.node import clock_ms
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.types import WrongDirectory
 from holdfast_log.wal.identity import NodeIdentity
-from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import PutDocument
-from holdfast_partition_processor.model.pause import paused_since_ms
+from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
-class Site:
-    def __init__(self, directory: Path):
-        self.directory = directory
-        self.url = f"file://{directory}/backups"
-        self._restores = itertools.count()
-
-    @asynccontextmanager
-    async def node(self, data="data", **backup):
-        settings = {"node.data_dir": str(self.directory / data), "node.partitions": 2, "listen.port_base": 0}
-        settings |= {"log.segment_size": "1MiB", "backup.url": self.url, "backup.interval": "50ms"}
-        node = await Node.start(load(env={}, overrides=settings | {f"backup.{key}": backup[key] for key in backup}))
-        try:
-            yield node
-        finally:
-            await node.stop()
-
-    async def run(self, *arguments):
-        return await asyncio.to_thread(CliRunner().invoke, cli, arguments, catch_exceptions=False)
-
-    async def restore(self, *arguments):
-        return await self.run("restore", self.url, "--data-dir", f"{self.directory}/new", *arguments)
-
-    async def restored(self, *arguments):
-        """Restore, start a node on the result, and return the names of the documents that the tests wrote."""
-        data = f"restored-{next(self._restores)}"
-        options = ("--data-dir", str(self.directory / data), "--set", "log.segment_size=1MiB")
-        result = await self.run("restore", self.url, *options, *arguments)
-        assert result.exit_code == 0, result.output
-        async with self.node(data, url="") as node:
-            assert all(paused_since_ms(processor.storage) for processor in node.processors.values())
-            return {name.decode() for name, _ in node.processors[0].storage.scan(t.DOCUMENTS, b"")}
-
-    def objects(self, kind, group="partition-0"):
-        return sorted(self.directory.glob(f"backups/*/{group}/{kind}/*"))
-
-
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(archiver, "RETRY_SECONDS_MIN", 0.01)
-    monkeypatch.setattr(archiver, "RETRY_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(archiver, "SNAPSHOT_RETRY_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(snapshot_sources, "PART_RETRY_SECONDS", (0.0,))
-    monkeypatch.setattr("holdfast_cluster.backup.node_backup.CLAIM_SECONDS", 0)
+    shorten_retries(monkeypatch)
     return Site(tmp_path)
-
-
-async def write(node, name, content=b"x"):
-    await submit_command(node.processors[0], partial(PutDocument, name, content), seconds_max=60)
-
-
-async def flush(node):
-    """Wait for the backup, and return a time before any later write."""
-    async with asyncio.timeout(60):
-        while not (await node.backup_admin.flush()).complete:
-            pass
-    time_ms = clock_ms()
-    await until(lambda: clock_ms() > time_ms)
-    return format_time(time_ms)
 
 
 def latest_time(result):

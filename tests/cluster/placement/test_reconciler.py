@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from holdfast_cluster.coordination.changes import SetState
+from holdfast_cluster.coordination.metadata import NodeState
 from tests.cluster.placement.world import OPTIONS, PlacementWorld
 
 Found = Callable[..., PlacementWorld]
@@ -121,4 +123,29 @@ def test_partitions_move_while_nodes_fail(found: Found, seed: int) -> None:
         world.propose(b"%d" % number)
         world.cluster.run(rng.random() * 8)
     world.settle(120)
+    world.check()
+
+
+def test_a_restarted_cluster_follows_no_placement_until_it_has_a_controller(found: Found) -> None:
+    """A node starts with the view that it stored last, which may be from before the latest moves."""
+    world = found("abc", partitions=2, replication=2)
+    world.settle()
+    world.propose(b"before")
+    old_view = world.view
+    world.drain("b")
+    world.settle()
+    world.cluster.run(1)  # The last drop becomes durable.
+    current_view, names = world.view, list(world.reconcilers)
+    for name in names:
+        world.crash(name)
+    world.metadata.view = old_view
+    for name in names:
+        world.start(name)
+    world.cluster.run(3)
+    assert hosted(world) == {"a": 2, "b": 0, "c": 2}
+    world.metadata.view = current_view
+    world.metadata.elect("a")
+    world.metadata.change(SetState("b", NodeState.ACTIVE))
+    world.settle()
+    assert hosted(world)["b"] > 0
     world.check()

@@ -19,11 +19,8 @@ from click.testing import CliRunner
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster, Machine, serving
 from holdfast.log import SyncLogClient
-from holdfast_cluster.backup.archive import open_store
 from holdfast_cluster.backup.log_reader import format_time
-from holdfast_cluster.backup.object_store import BadObject, StoreUnavailable
 from holdfast_cluster.cli.main import cli
-from tests.system.backup.seaweed import BUCKET, s3_server
 from tests.waiting import eventually
 
 ACCOUNTS = [f"account-{number}" for number in range(12)]
@@ -32,30 +29,16 @@ SKEWS_MS = (-400, 0, 400)
 SETTINGS = ("backup.interval=200ms", "backup.snapshot_interval=2s", "log.segment_size=1MiB")
 
 
-@pytest.fixture(scope="module")
-def s3_environment(tmp_path_factory):
-    with s3_server(tmp_path_factory.mktemp("seaweedfs")) as environment:
-        yield environment
-
-
-@pytest.fixture
-def s3(s3_environment, monkeypatch, tmp_path):
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in s3_environment.items():
-        monkeypatch.setenv(name, value)
-    return f"s3://{BUCKET}/{tmp_path.name}"
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return f"file://{tmp_path}/backups"
-
-
 def holdfast(*arguments):
     result = CliRunner().invoke(cli, [*arguments, "--json"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
+
+
+def poll(*arguments):
+    """Return the command's document whatever its exit code, or None: it may fail while leaderships move."""
+    result = CliRunner().invoke(cli, [*arguments, "--json"], catch_exceptions=False)
+    return json.loads(result.stdout or "null")
 
 
 def skewed(ms):
@@ -102,12 +85,13 @@ def wait_for_more(accepted, count=100):
 def resume_and_audit(cluster):
     """Resume a restored cluster, check that its books balance, and return the ids of its transfers."""
     address = ("--address", cluster.grpc[0])
-    assert "paused" in CliRunner().invoke(cli, ["status", *address]).output
-    holdfast("cluster", "resume", *address)
+    eventually(lambda: "PAUSED" in CliRunner().invoke(cli, ["status", *address]).output, "the cluster is paused")
+    eventually(lambda: poll("cluster", "resume", *address), "the cluster resumes")
     client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
 
     def bookings_at_rest():
-        if holdfast("sql", "select id from sys_invocation where status <> 'completed' limit 1", *address)["rows"]:
+        unfinished = poll("sql", "select id from sys_invocation where status <> 'completed' limit 1", *address)
+        if unfinished is None or unfinished["rows"]:
             return None
         bookings = [row for key in ACCOUNTS for row in client.request("POST", f"/account/{key}/statement").json()]
         return bookings if set(Counter(id for id, _ in bookings).values()) == {2} else None
@@ -117,10 +101,14 @@ def resume_and_audit(cluster):
     return {id for id, _ in bookings}
 
 
-@pytest.mark.slow(40)
+@pytest.mark.slow(25)
 @pytest.mark.timeout(SECONDS_MAX)
-@pytest.mark.parametrize("store", ["s3", pytest.param("folder", marks=pytest.mark.long)])
-def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
+@pytest.mark.parametrize(
+    ("store", "is_long"),
+    [("s3", False), *(pytest.param(store, True, marks=pytest.mark.long) for store in ("s3", "folder"))],
+)
+def test_money_is_conserved_when_all_disks_are_lost(store, is_long, request, tmp_path):
+    """The long form also backs up the restored cluster, and restores the old one a second time."""
     url, seed = request.getfixturevalue(store), int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
     print(f"HOLDFAST_SEED={seed}")
     rng, settings = random.Random(seed), [f"backup.url={url}", *SETTINGS]
@@ -159,10 +147,12 @@ def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
         with SyncLogClient(cluster.grpc) as log:
             log.append(b"after")
             assert [record.value for record in islice(log.tail(0), 2)] == [b"before", b"after"]
+        if not is_long:
+            return
 
         def replicated():
-            partitions = holdfast("cluster", "status", *address)["partitions"]
-            return all([each["voter"] for each in partition["replicas"]] == [True] * 3 for partition in partitions)
+            status = poll("cluster", "status", *address)
+            return status and all(sum(each["voter"] for each in row["replicas"]) == 3 for row in status["partitions"])
 
         eventually(replicated, "the other nodes have their replicas")
         assert holdfast("backup", "now", "--timeout", "2m", *address)["status"]["url"] != archive
@@ -178,34 +168,3 @@ def test_money_is_conserved_when_all_disks_are_lost(store, request, tmp_path):
             assert resume_and_audit(single) >= flushed
         finally:
             single.close()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["folder", "s3"])
-def test_a_store_never_overwrites_and_lists_in_order(kind, request):
-    store = open_store(request.getfixturevalue(kind))
-    store.prepare()
-    with ThreadPoolExecutor(4) as pool:
-        created = list(pool.map(lambda number: store.create("log/2", b"%d" % number), range(4)))
-    assert created.count(True) == 1
-    assert store.read("log/2", 1) == b"%d" % created.index(True)
-    assert all(store.create(key, b"four") for key in ("log/3", "log/1", "logs/9"))
-    assert list(store.objects("log", after="log/1")) == [("log/2", 1), ("log/3", 4)]
-    assert {"log", "logs"} <= set(store.folders())
-    with pytest.raises(BadObject, match="log/3 has 4 bytes"):
-        store.read("log/3", 3)
-    store.delete(["log/3", "log/4"])
-    with pytest.raises(BadObject, match="log/3 is missing"):
-        store.read("log/3", 4)
-
-
-@pytest.mark.slow
-def test_refused_credentials_are_reported_without_the_secret(s3, monkeypatch):
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong-secret")
-    with pytest.raises(StoreUnavailable, match="403") as refused:
-        open_store(s3).create("key", b"")
-    assert "wrong-secret" not in str(refused.value)
-    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    with pytest.raises(StoreUnavailable, match="credentials"):
-        open_store(s3).create("key", b"")

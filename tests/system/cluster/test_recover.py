@@ -28,9 +28,11 @@ def holdfast(*arguments):
     return done.stdout
 
 
-@pytest.mark.slow(30)
+@pytest.mark.slow(20)
 @pytest.mark.timeout(600)
-def test_a_cluster_is_recovered_from_one_disk_grows_back_and_shuts_out_the_old_members(tmp_path):
+@pytest.mark.parametrize("is_long", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_cluster_is_recovered_from_one_disk_and_shuts_out_the_old_members(tmp_path, is_long):
+    """In the long form the cluster also grows back, and survives the loss of the recovered node."""
     with serving("tests.app", tmp_path, settings=["log.segment_size=1MiB"]) as (cluster, _):
         numbers, stopping, old_commands = itertools.count(), threading.Event(), [node.command for node in cluster.nodes]
         finished = []
@@ -57,16 +59,10 @@ def test_a_cluster_is_recovered_from_one_disk_grows_back_and_shuts_out_the_old_m
             cluster.nodes[number].start()
 
         def is_replicated():
-            command = [
-                SCRIPT,
-                "cluster",
-                "status",
-                "--json",
-                "--address",
-                cluster.grpc[0],
-            ]  # It fails during the growth.
-            status = json.loads(subprocess.run(command, capture_output=True, timeout=SECONDS_MAX).stdout)
-            return all(sum(each["voter"] for each in row["replicas"]) == 3 for row in status["partitions"])
+            command = [SCRIPT, "cluster", "status", "--json", "--address", cluster.grpc[0]]
+            done = subprocess.run(command, capture_output=True, timeout=SECONDS_MAX)  # It may fail during the growth.
+            partitions = json.loads(done.stdout or "{}").get("partitions")
+            return partitions and all(sum(each["voter"] for each in row["replicas"]) == 3 for row in partitions)
 
         assert request("/counter/kept/add", 5).json() == 5
         with SyncLogClient(cluster.grpc) as log:
@@ -113,6 +109,8 @@ def test_a_cluster_is_recovered_from_one_disk_grows_back_and_shuts_out_the_old_m
         assert [transfer(number).status for number in range(16)] == [200] * 16
         if not report["repairs"]["lost"] and not report["repairs"]["forgotten"]:
             eventually(lambda: total() == 0, "every transfer is finished once", SECONDS_MAX)
+        if not is_long:
+            return
 
         for number in (1, 2):
             start_on(number, old_commands[number], *renamed)

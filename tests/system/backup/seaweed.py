@@ -54,17 +54,19 @@ def s3_server(directory: Path):
             "s3", "us-east-1", endpoint_url=environment["AWS_ENDPOINT_URL"], aws_access_key_id=ACCESS_KEY,
             aws_secret_access_key=SECRET_KEY, config=botocore.config.Config(proxies={}, retries={"max_attempts": 0}),
         )  # fmt: skip
-        eventually(lambda: _accepts_objects(client), "SeaweedFS accepts objects", process=process)
+        eventually(lambda: _accepts_objects(client), "SeaweedFS accepts objects", 180, process=process)
         yield environment
     finally:
         process.kill()
 
 
 def _accepts_objects(client) -> bool:
+    """A new server stalls for up to 20 s after its first write, which must not count against a test's deadlines."""
     try:
         if not client.list_buckets().get("Buckets"):
             client.create_bucket(Bucket=BUCKET)
-        client.put_object(Bucket=BUCKET, Key="probe", Body=b"probe")
+        for _ in range(2):
+            client.put_object(Bucket=BUCKET, Key="probe", Body=b"probe")
     except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError):
         return False
     return True

@@ -306,7 +306,7 @@ class Session(Flow):
     """One end of a session.
 
     ``wake`` is called when there is something to `take`, ``flush_now`` when that should happen immediately, and
-    ``on_room`` when a stream has ended.
+    ``on_capacity`` when a stream has ended.
     """
 
     def __init__(
@@ -314,7 +314,7 @@ class Session(Flow):
         own: Limits,
         name: str,
         wake: Callable[[], object] = lambda: None,
-        on_room: Callable[[], None] = lambda: None,
+        on_capacity: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(self, 0, own.session_credit_bytes, 0)
         self.own = own
@@ -335,7 +335,7 @@ class Session(Flow):
         self.last_id = 0
         self.flush_now: Callable[[], None] = lambda: None
         self.wake = wake
-        self.on_room = on_room
+        self.on_capacity = on_capacity
         self._queue: deque[SessionStream] = deque()  # Streams that have a backlog and stream credit.
         self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
@@ -362,13 +362,13 @@ class Session(Flow):
         return self.last_id >= STREAM_ID_MAX
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another stream can be opened now."""
         streams_max = self.peer.streams_max
         return self.ready and (not streams_max or len(self.streams) < streams_max) and self.last_id < STREAM_ID_MAX
 
     def open(self, user: StreamUser) -> None:
-        assert self.has_room, "the caller checks has_room first"
+        assert self.has_capacity, "the caller checks has_capacity first"
         self.last_id += 1
         stream = self.streams[self.last_id] = SessionStream(self, self.last_id, user)
         user.opened(stream)
@@ -384,7 +384,7 @@ class Session(Flow):
         if self.streams.pop(stream.id, None) is not None:
             if unconsumed:
                 self.consumed(unconsumed)
-            self.on_room()
+            self.on_capacity()
 
     def fail(self, code: int, message: str) -> None:
         """Report the loss of the session to all its streams."""

@@ -62,7 +62,7 @@ class Limit:
         return f"Limit({', '.join(shown)})"
 
 
-def for_nodes(limit: Limit) -> dict[str, str | int]:
+def limit_metadata(limit: Limit) -> dict[str, str | int]:
     """Return the limit as an entry of the metadata ``holdfast.limits``."""
     return {name: value for name in ("name", "at_once", "rate", "burst") if (value := getattr(limit, name))}
 

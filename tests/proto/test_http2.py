@@ -263,7 +263,7 @@ def test_a_frame_above_the_limit_is_refused_when_announced():
 def test_goaway_fails_unprocessed_streams_and_lets_the_others_finish():
     ours, rooms = connected(), []
     first, second = open_stream(ours), open_stream(ours)
-    ours.on_room = lambda: rooms.append(ours.has_room)
+    ours.on_capacity = lambda: rooms.append(ours.has_capacity)
     ours.receive(frame(7, 0, 0, (1).to_bytes(4, "big") + bytes(4) + b"restarting"))
     assert second.lost.unprocessed
     assert "restarting" in str(second.lost)
@@ -295,9 +295,9 @@ def test_early_response_survives_a_reset_of_the_unfinished_request():
 def test_client_respects_the_peers_stream_limit():
     ours, rooms = Connection(lambda: None), []
     ours.receive(settings_frame({3: 1}))
-    ours.on_room = lambda: rooms.append(ours.has_room)
+    ours.on_capacity = lambda: rooms.append(ours.has_capacity)
     recorder = open_stream(ours, end=True)
-    assert not ours.has_room
+    assert not ours.has_capacity
     ours.receive(frame(1, 5, 1, response_block(200)))
     assert recorder.ended
     assert rooms == [True]

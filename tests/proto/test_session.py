@@ -41,9 +41,11 @@ class Counter:
         self.calls += 1
 
 
-def mux_of(own: Limits | None = None, peer: Limits | None = None, wake=lambda: None, on_room=lambda: None) -> Session:
+def mux_of(
+    own: Limits | None = None, peer: Limits | None = None, wake=lambda: None, on_capacity=lambda: None
+) -> Session:
     """Return a node's end of a session that has received the app's Hello."""
-    mux = Session(own or Limits(), "node", wake, on_room)
+    mux = Session(own or Limits(), "node", wake, on_capacity)
     mux.take()
     mux.receive(Session(peer or Limits(), "app").take())
     return mux
@@ -384,17 +386,17 @@ def test_session_is_exhausted_after_the_last_stream_id() -> None:
     _, stream = open_stream(mux)
     assert stream.id == 0xFFFF_FFFF
     assert mux.exhausted
-    assert not mux.has_room
+    assert not mux.has_capacity
 
 
 def test_the_peers_limit_of_streams_counts_open_ones() -> None:
     room = Counter()
-    mux = mux_of(peer=Limits(streams_max=2), on_room=room)
+    mux = mux_of(peer=Limits(streams_max=2), on_capacity=room)
     _, first = open_stream(mux)
     open_stream(mux)
-    assert not mux.has_room
+    assert not mux.has_capacity
     first.close()
-    assert mux.has_room
+    assert mux.has_capacity
     assert room.calls == 1
 
 

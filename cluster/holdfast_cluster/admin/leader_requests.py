@@ -110,4 +110,4 @@ class _LeaderRequest(Request):
         if taken and not self._repeatable:
             self.answer.set_exception(Unavailable(f"{error}; the request may still have been applied"))
         else:
-            self._router.ask_again(self)
+            self._router.resend(self)

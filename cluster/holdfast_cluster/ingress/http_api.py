@@ -37,7 +37,7 @@ from holdfast_cluster.ingress.payloads import (
     check_no_input,
     encode_header,
     is_plain,
-    sent_value,
+    signal_value,
 )
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
@@ -190,7 +190,7 @@ class IngressHttp:
                 assert_never(route)
 
     def _value(self, request: Request) -> bytes:
-        return sent_value(request.headers, request.body, self._ingress.options.body_bytes_max)
+        return signal_value(request.headers, request.body, self._ingress.options.body_bytes_max)
 
     def _start(self, plan: Plan, request: Request, responder: Responder) -> None:
         """Raises IngressError."""

@@ -176,7 +176,7 @@ class IngestStream:
     def _not_delivered(self, partition: int) -> None:
         """End the stream if the partition is stranded, so that the client resends to another node; otherwise retry."""
         try:
-            self._ingress.check_reach(partition)
+            self._ingress.check_reachable(partition)
         except IngressError as error:
             self._refusal, self._cut_off = error, True
             self._changed.set()

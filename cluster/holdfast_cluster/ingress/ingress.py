@@ -339,10 +339,10 @@ class Ingress:
     def courier(self) -> Courier:
         return self.router.deliver
 
-    def check_reach(self, partition: int) -> None:
+    def check_reachable(self, partition: int) -> None:
         """Raise IngressError if the partition is stranded, so that a producer resends its records to another node."""
         if self.router.is_stranded(partition):
-            message = f"{_no_leader(partition)}: send it again what was not acknowledged"
+            message = f"{_no_leader(partition)}: resend the records that were not acknowledged"
             raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
 
     def accepted(self, request: CallRequest) -> None:
@@ -411,7 +411,7 @@ class Ingress:
             return ResponseType()
         return response_type(resolved.handler.output)
 
-    def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None:
+    def resend(self, request: IngressRequest, error: LogError, taken: bool) -> None:
         """Retry a request whose leader stepped down or is full. ``taken`` means that it may have taken effect."""
         request.maybe_accepted |= taken
         full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
@@ -421,9 +421,9 @@ class Ingress:
             )
             request.answered(refusal(reported))
         else:
-            self.router.ask_again(request)
+            self.router.resend(request)
 
-    def may_ask_again(self, request: IngressRequest) -> bool:
+    def may_resend(self, request: IngressRequest) -> bool:
         """Return whether to resend a request. An old one must not restart an invocation that may have been purged."""
         if time.monotonic() - request.started > RESUBMIT_SECONDS_MAX:
             if isinstance(request.question, StartCall):

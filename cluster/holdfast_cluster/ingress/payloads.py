@@ -53,19 +53,19 @@ def check_no_input(rule: PayloadRule, where: str, content_type: str | None) -> N
         raise bad_request(f"{where} takes JSON of its schema, but the body is empty; to send none, omit content-type")
 
 
-def _essence(content_type: str) -> str:
+def _media_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower()
 
 
 def _matches(content_type: str, wanted: str) -> bool:
-    given, pattern = _essence(content_type), _essence(wanted)
+    given, pattern = _media_type(content_type), _media_type(wanted)
     if pattern in (given, "*/*") or (pattern == JSON and is_json(given)):
         return True
     return pattern.endswith("/*") and given.startswith(pattern[:-1])
 
 
 def is_json(content_type: str) -> bool:
-    essence = _essence(content_type)
+    essence = _media_type(content_type)
     return essence in (JSON, "text/json") or essence.endswith("+json")
 
 
@@ -91,7 +91,7 @@ def response_type(rule: PayloadRule) -> ResponseType:
 Headers = dict[bytes, bytes]
 
 AS_SENT_HEADER = b"x-holdfast-body"
-"""Header that records the body's original encoding, for handlers that check a signature; see `as_sent`."""
+"""Header that records the body's original encoding, for handlers that check a signature; see `restore_encoding`."""
 JSON = "application/json"
 _TEXT_LIKE_TYPE = re.compile(r"\s*($|;|text/|application/x-www-form-urlencoded)", re.IGNORECASE)
 """Content types that don't rule out JSON: none at all, text, or the default of tools such as curl."""
@@ -130,7 +130,7 @@ def as_json(headers: Headers, body: bytes, wanted: str | None, bytes_max: int) -
     return kept | {b"content-type": declared.partition(";")[0].strip().encode("latin-1")}, plain
 
 
-def sent_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
+def signal_value(headers: Headers, body: bytes, bytes_max: int) -> bytes:
     """Return the value for an awakeable or a signal. Raises IngressError.
 
     The value must be JSON unless the request declares another type, such as application/octet-stream. An unquoted

@@ -17,7 +17,7 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure
 
-CLIENT_GONE = Failure(499, "the client disconnected before the response")
+CLIENT_DISCONNECTED = Failure(499, "the client disconnected before the response")
 NO_TYPE = ResponseType()
 
 
@@ -29,8 +29,8 @@ class RequestTracker(Protocol):
 
     def accepted(self, request: CallRequest) -> None: ...
     def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType: ...
-    def ask_again(self, request: IngressRequest, error: LogError, taken: bool) -> None: ...
-    def may_ask_again(self, request: IngressRequest) -> bool: ...
+    def resend(self, request: IngressRequest, error: LogError, taken: bool) -> None: ...
+    def may_resend(self, request: IngressRequest) -> bool: ...
     def stranded(self, request: IngressRequest, asked: bool) -> None: ...
     def finished(self, request: IngressRequest) -> None: ...
 
@@ -74,7 +74,7 @@ class IngressRequest(Request):
             return
         if isinstance(answer, Refused):
             if self.maybe_accepted and answer.invocation_id is None and answer.retry_after_seconds is not None:
-                self.ingress.ask_again(self, LogError(answer.message), taken=False)
+                self.ingress.resend(self, LogError(answer.message), taken=False)
                 return
             self._settle(answer)
             error = IngressError(
@@ -92,10 +92,10 @@ class IngressRequest(Request):
 
     def moved(self, error: LogError, taken: bool) -> None:
         if not self.settled:
-            self.ingress.ask_again(self, error, taken)
+            self.ingress.resend(self, error, taken)
 
-    def may_ask_again(self) -> bool:
-        return self.ingress.may_ask_again(self)
+    def may_resend(self) -> bool:
+        return self.ingress.may_resend(self)
 
     def stranded(self, asked: bool) -> None:
         self.ingress.stranded(self, asked)
@@ -110,7 +110,7 @@ class IngressRequest(Request):
     def abandon(self) -> None:
         """Settle the request because its client has disconnected. The invocation continues."""
         self.withdraw()
-        self._settle(CLIENT_GONE)
+        self._settle(CLIENT_DISCONNECTED)
 
     def _settle(self, failure: Failure | IngressError | Refused | None) -> bool:
         """Mark the request as settled. Return False if it already was."""

@@ -99,7 +99,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FAREWELL_SECONDS = 1.0
+IDLE_CONNECTION_GRACE_SECONDS = 1.0
 """Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""
 LAST_RESPONSES_SECONDS = 1.0
 """Extra time after the stop grace period, to send the responses that report that the node is stopping."""
@@ -181,9 +181,9 @@ class Node:
         administration = AdminServicer(self)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
         administration.query = self.queries.answer
-        administration.internal_methods[READ_ROWS] = self.queries.rows_for_another
-        administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.newest_for_another
-        administration.internal_methods[OLDER_INVOCATIONS] = self.queries.older_for_another
+        administration.internal_methods[READ_ROWS] = self.queries.serve_rows
+        administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.serve_newest
+        administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older
         self._workers = WorkersServicer(self, tokens)
         administration.internal_methods[REGISTER_WORKER] = self._workers.register_at_leader
         self._internal_methods = administration.internal_methods
@@ -513,7 +513,9 @@ class Node:
         grace = self.config.node.stop_grace_ms / 1000
         timer = asyncio.get_running_loop().call_later(grace, self.ingress.close)
         await asyncio.gather(
-            self.http.close(grace + LAST_RESPONSES_SECONDS, 0.0 if self.router.alone else FAREWELL_SECONDS),
+            self.http.close(
+                grace + LAST_RESPONSES_SECONDS, 0.0 if self.router.alone else IDLE_CONNECTION_GRACE_SECONDS
+            ),
             self.grpc.close(grace + LAST_RESPONSES_SECONDS),
             self._disconnect_workers(),
         )
@@ -524,7 +526,7 @@ class Node:
         if self._log_proxy is not None:
             await self._log_proxy.close()
         if self._process is not None:
-            await self._process.wait_for_siblings(grace + LAST_RESPONSES_SECONDS + FAREWELL_SECONDS)
+            await self._process.wait_for_siblings(grace + LAST_RESPONSES_SECONDS + IDLE_CONNECTION_GRACE_SECONDS)
         await asyncio.gather(*(processor.close() for processor in self.processors.values()))
         if self.traces is not None:
             await asyncio.to_thread(self.traces.close)

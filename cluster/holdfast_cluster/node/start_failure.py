@@ -28,7 +28,7 @@ def cannot_listen(what: str, setting: str, host: str, port: int, error: OSError)
     return CannotListen(f"the {what} can't listen on {place} ({setting}): {reason}; {advice}")
 
 
-def why_not_started(error: Exception, config: Config) -> str:
+def describe_start_failure(error: Exception, config: Config) -> str:
     """Return the message for an exception from `Node.start`."""
     if not isinstance(error, OSError) or isinstance(error, CannotListen | TlsError | TokensError | IdentityError):
         return str(error)

@@ -90,4 +90,4 @@ class _CatalogRequest(Request):
         self._answered(answer)
 
     def moved(self, error: LogError, taken: bool) -> None:
-        self._router.ask_again(self)
+        self._router.resend(self)

@@ -117,9 +117,9 @@ class LocalLeader(RequestHolder):
                 case ReadStream(id=invocation_id):
                     request.id = invocation_id
                     if self.processor.invocation(invocation_id) is None:
-                        self._confirm(request, lambda: self.grew(request))
+                        self._confirm(request, lambda: self.on_stream_items(request))
                     else:  # Committed items are valid even if this node has been deposed.
-                        self.grew(request)
+                        self.on_stream_items(request)
                 case Deployments(index=index):
                     self._confirm(request, lambda: self._send_catalog(request, index))
                 case Administer():
@@ -303,7 +303,7 @@ class LocalLeader(RequestHolder):
         except NotLeader as error:
             request.lost(error)
 
-    def grew(self, request: Request) -> None:
+    def on_stream_items(self, request: Request) -> None:
         """Answer with the available items of the stream, or wait for more."""
         question, processor = request.question, self.processor
         assert isinstance(question, ReadStream), "only stream readers wait for items"

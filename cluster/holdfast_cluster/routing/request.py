@@ -29,7 +29,7 @@ class RequestHolder:
     def completed(self, request: Request, result: InvocationCompleted) -> None:
         raise AssertionError("only the local leader receives results")
 
-    def grew(self, request: Request) -> None:
+    def on_stream_items(self, request: Request) -> None:
         raise AssertionError("only the local leader is notified of stream items")
 
 
@@ -61,7 +61,7 @@ class Request:
         """
         raise NotImplementedError
 
-    def may_ask_again(self) -> bool:
+    def may_resend(self) -> bool:
         """Return whether to resend a question that may have taken effect. False means that the request has given up."""
         return True
 
@@ -91,9 +91,9 @@ class Request:
         assert self.holder is not None, "the processor forgets withdrawn requests"
         self.holder.completed(self, result)
 
-    def grew(self) -> None:
+    def on_stream_items(self) -> None:
         assert self.holder is not None, "the processor forgets withdrawn requests"
-        self.holder.grew(self)
+        self.holder.on_stream_items(self)
 
     def lost(self, error: LogError) -> None:
         self.holder = None

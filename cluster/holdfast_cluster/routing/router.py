@@ -203,7 +203,7 @@ class Router(RequestHolder):
         else:
             self._park(request, asked=False)
 
-    def ask_again(self, request: Request) -> None:
+    def resend(self, request: Request) -> None:
         """Park a request whose leader has stepped down, until there is a new one."""
         assert not self.alone, "a single node has no other leader to wait for"
         self._park(request, asked=True)
@@ -222,7 +222,7 @@ class Router(RequestHolder):
         if leader is not None:
             parked, self._parked[partition] = self._parked[partition], {}
             for request, asked in parked.items():
-                if not asked or request.may_ask_again():
+                if not asked or request.may_resend():
                     leader.ask(request)
         elif partition not in self._stranded and self.is_stranded(partition):
             self._stranded.add(partition)

@@ -150,7 +150,7 @@ class Queries:
 
         return await self.run(request.statement, encoded)
 
-    async def rows_for_another(self, request: bytes) -> bytes:
+    async def serve_rows(self, request: bytes) -> bytes:
         """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
         try:
             number, scan = msgspec.msgpack.decode(request, type=tuple[int, Scan])
@@ -166,13 +166,13 @@ class Queries:
             part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._peer_threads
         )
 
-    async def newest_for_another(self, request: bytes) -> bytes:
+    async def serve_newest(self, request: bytes) -> bytes:
         """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
         number, limit = msgspec.msgpack.decode(request, type=tuple[int, int])
         await self._confirmed(number)
         return msgspec.msgpack.encode(self._node.stalled[number].recent.newest(limit))
 
-    async def older_for_another(self, request: bytes) -> bytes:
+    async def serve_older(self, request: bytes) -> bytes:
         """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
         number, decoded = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
         part = await self.open(number)

@@ -70,7 +70,7 @@ _DISCOVER_METHOD = "/holdfast.endpoint.v1.Endpoint/Discover"
 
 
 UNREACHABLE, PROTOCOL_VERSIONS, UNREADABLE = "META0003", "META0012", "META0013"
-OVER_HTTP_1, ONE_WAY, RESERVED, UNFIT = "META0014", "META0015", "META0005", ""
+OVER_HTTP_1, HALF_DUPLEX, RESERVED, UNFIT = "META0014", "META0015", "META0005", ""
 """The values of `DiscoveryError.code`. They are Restate's codes for the same errors, so users can search for them."""
 
 
@@ -151,9 +151,9 @@ def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float
 def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) -> Manifest:
     """Validate a discovery response and convert it to a `Manifest`. Raises DiscoveryError."""
     low, high = response.min_protocol_version, response.max_protocol_version
-    spoken = protocol_versions(http)
-    if low > high or high < spoken[0] or low > spoken[-1]:
-        own = " to ".join(map(str, sorted({spoken[0], spoken[-1]})))
+    supported = protocol_versions(http)
+    if low > high or high < supported[0] or low > supported[-1]:
+        own = " to ".join(map(str, sorted({supported[0], supported[-1]})))
         message = f"min_protocol_version {low} to max_protocol_version {high}: this node supports {own}"
         raise DiscoveryError(message, PROTOCOL_VERSIONS)
     _check_count("services", len(response.services), SERVICES_MAX)

@@ -37,7 +37,7 @@ class EndpointWatch:
         if deployment.http is None:
             self._sessions.probe(deployment.address)
         else:
-            self._probe(deployment, deployment.http).try_now()
+            self._probe(deployment, deployment.http).probe_now()
 
     def when_up(self, deployment: Deployment, call: Callable[[], None]) -> None:
         """Call ``call`` once when the endpoint is reachable, and keep connecting until then."""
@@ -72,14 +72,14 @@ class _HttpProbe:
         self._http_1 = http_1
         self._trying = False
 
-    def try_now(self) -> None:
+    def probe_now(self) -> None:
         if not self._trying and not is_arn(self._address):  # A Lambda function has no connection to test.
             self._trying = True
             self._http.origin(parse_uri(self._address), self._http_1).connect(self)
 
     def when_up(self, call: Callable[[], None]) -> None:
         self.up_callbacks.append(call)
-        self.try_now()
+        self.probe_now()
 
     def connected(self, link: Link) -> None:
         self._trying = False
@@ -92,4 +92,4 @@ class _HttpProbe:
         self._trying = False
         self.health.unreachable(message)
         if self.up_callbacks:
-            asyncio.get_running_loop().call_later(RETRY_SECONDS, self.try_now)
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self.probe_now)

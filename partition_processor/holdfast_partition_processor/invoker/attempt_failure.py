@@ -27,7 +27,7 @@ JITTER = 0.3
 """A delay grows by up to this fraction, so that invocations that failed together are not retried together. It never
 shrinks: an endpoint gets at least the configured delay.
 """
-JITTER_TOGETHER = 4.0
+SESSION_FAILURE_JITTER = 4.0
 """The jitter for attempts that failed together with their session. One of them may be crashing the endpoint's process;
 when they are spread out, the others finish before it runs again. It applies from the second failure, because a single
 one is usually a restart.
@@ -204,7 +204,7 @@ def decide(
         now_ms
         + int(
             interval_ms(settings, failed_before)
-            * (1 + (JITTER_TOGETHER if together and failed_before else JITTER) * jitter)
+            * (1 + (SESSION_FAILURE_JITTER if together and failed_before else JITTER) * jitter)
         )
     )
 

@@ -33,16 +33,16 @@ class Continuations:
 
     def park(self, attempt: Attempt) -> None:
         """Finish the request of an attempt whose app waits for permits."""
-        assert attempt.one_way is not None
+        assert attempt.request_response is not None
         assert attempt.stream is not None
-        attempt.one_way.is_parked = True
+        attempt.request_response.is_parked = True
         attempt.stream.close()
         self.check(attempt)
 
     def notify(self, attempt: Attempt) -> None:
         """Record that the attempt has input which its current request does not contain."""
-        assert attempt.one_way is not None
-        attempt.one_way.has_unsent = True
+        assert attempt.request_response is not None
+        attempt.request_response.has_unsent = True
         self.check(attempt)
 
     def check(self, attempt: Attempt) -> None:
@@ -53,21 +53,21 @@ class Continuations:
     def _continue(self, attempt: Attempt) -> None:
         if not _is_ready(attempt):
             return
-        one_way, previous, resolved = attempt.one_way, attempt.stream, attempt.resolved
-        assert one_way is not None
+        request_response, previous, resolved = attempt.request_response, attempt.stream, attempt.resolved
+        assert request_response is not None
         assert isinstance(previous, HttpStream)
         assert resolved is not None
         row = self._host.read_invocation(attempt.invocation.id)
         assert row is not None, "an invocation with an open attempt exists"
         journal = self._host.read_journal(row.id, row.journal_length)
         assert journal is not None, "the row and the journal are read together"
-        one_way.is_parked = one_way.has_unsent = False
+        request_response.is_parked = request_response.has_unsent = False
         self._close_retries(attempt)  # The app reports the steps that still back off again, as in a new attempt.
         attempt.invocation, attempt.known_entries = row, row.journal_length
         attempt.submitted_bytes = attempt.stored_bytes = attempt.non_journal_bytes = 0
         attempt.stream = stream = previous.successor(attempt)
         state = self._opener.read_state(row.target, resolved.settings)
-        granted = [ep.StepLimit(step=step) for step, is_granted in one_way.permits.items() if is_granted]
+        granted = [ep.StepLimit(step=step) for step, is_granted in request_response.permits.items() if is_granted]
         grants = b"".join(encode_frame(MessageType.STEP_LIMIT, each.SerializeToString()) for each in granted)
         stream.send(self._opener.frames(attempt, journal, state) + grants)
         stream.connect()
@@ -75,7 +75,7 @@ class Continuations:
 
 def _is_ready(attempt: Attempt) -> bool:
     """Return whether a parked attempt has input, and all that its app has sent is in the journal."""
-    one_way = attempt.one_way
-    if one_way is None or not (one_way.is_parked and one_way.has_unsent):
+    request_response = attempt.request_response
+    if request_response is None or not (request_response.is_parked and request_response.has_unsent):
         return False
     return attempt.phase is OPEN and attempt.held is None and attempt.stored_bytes == attempt.submitted_bytes

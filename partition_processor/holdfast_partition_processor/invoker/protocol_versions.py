@@ -44,9 +44,9 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
     if invocation.commands > 1:  # The journal has more than the input.
         wanted = invocation.protocol or (PROTOCOL_VERSION if invocation.deployment else wanted)
     if not max(low, low_ours) <= wanted <= high:
-        spoken = f"deployment {deployment.id} speaks protocol {low} to {high}"
+        supported = f"deployment {deployment.id} supports protocol {low} to {high}"
         raise CatalogError(
-            f"{spoken}, this invocation {wanted}" if invocation.commands > 1 else f"{spoken}, this node {wanted}"
+            f"{supported}, this invocation {wanted}" if invocation.commands > 1 else f"{supported}, this node {wanted}"
         )
     return wanted
 

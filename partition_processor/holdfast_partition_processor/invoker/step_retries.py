@@ -119,7 +119,7 @@ class StepRetries:
             return frame
         self._linger_until_ms = 0
         self._decide(report)
-        cannot_wait = self._attempt.half_closed or self._attempt.one_way is not None
+        cannot_wait = self._attempt.half_closed or self._attempt.request_response is not None
         report.suspends = bool(report.due_ms) and self._is_idle and (cannot_wait or self._must_suspend())
         body = report.SerializeToString()
         added = len(body) - len(frame.body)
@@ -231,7 +231,7 @@ class StepRetries:
                 poll_ms = self._policy.now_ms() + STOPPED_POLL_MS
                 heapq.heappush(self._backing_off, self._due.pop()._replace(due_ms=poll_ms))
             self._set_timer()
-        elif attempt.one_way is None:
+        elif attempt.request_response is None:
             self._release_due()
         elif self._due and attempt.is_parked:  # Only a new request can carry the retry.
             self._owner.continue_parked(attempt)

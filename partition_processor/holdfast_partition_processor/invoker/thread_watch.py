@@ -23,7 +23,7 @@ class ThreadWatches:
 
     def watch(self, session: Session | None, invocation_id: bytes, step: int) -> None:
         """Start a watch. It ends immediately if the app can't be asked."""
-        if session is None or not session.peer.watches_threads or not session.has_room:
+        if session is None or not session.peer.watches_threads or not session.has_capacity:
             self._on_ended(invocation_id, step)
             return
         watch = _Watch(invocation_id, step, self._ended)
@@ -43,7 +43,7 @@ class ThreadWatches:
 
 def stop_detached_steps(invocation: Invocation, session: Session) -> None:
     """Ask one process of an app to cancel the steps that it runs for an invocation without an attempt."""
-    if session.peer.watches_threads and session.has_room:
+    if session.peer.watches_threads and session.has_capacity:
         session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
 
 

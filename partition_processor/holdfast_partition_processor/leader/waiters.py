@@ -24,7 +24,7 @@ class Waiter(Protocol):
 class Reader(Protocol):
     """Waits for an invocation's stream. Each wait ends with exactly one of these calls."""
 
-    def grew(self) -> None:
+    def on_stream_items(self) -> None:
         """Handle new items in the stream, or the end of the invocation."""
 
     def lost(self, error: LogError) -> None: ...

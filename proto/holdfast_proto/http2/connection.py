@@ -348,7 +348,7 @@ class Connection:
         self.settings = settings
         self.client = on_request is None
         self.closed = False
-        self.leaving = False
+        self.draining = False
         """Whether either side has stopped accepting new streams. The connection closes when the open ones have ended.
         """
         self.ready = False
@@ -357,8 +357,8 @@ class Connection:
         self.window = self.peer_window = DEFAULT_WINDOW
         # For sent frames; `piece_bytes_max` is 0 while not `writable`.
         self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX
-        self.on_room: Callable[[], None] = lambda: None
-        """Called when a client may open a stream again, or never again; see `has_room`."""
+        self.on_capacity: Callable[[], None] = lambda: None
+        """Called when a client may open a stream again, or never again; see `has_capacity`."""
         self.on_pong: Callable[[], None] = lambda: None
         self._on_outgoing = on_outgoing
         self.on_request = on_request
@@ -402,16 +402,16 @@ class Connection:
     # ------------------------------------------------------------ for the owner
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether a client may open a stream now."""
-        return self.client and not self.leaving and not self.closed and len(self.streams) < self._streams_max
+        return self.client and not self.draining and not self.closed and len(self.streams) < self._streams_max
 
     def open(self, head: bytes, receiver: Receiver, end: bool = False) -> Http2Stream:
         """Start a request with a header block from `request_block`."""
-        assert self.has_room, "the caller checks has_room first"
+        assert self.has_capacity, "the caller checks has_capacity first"
         stream = self.streams[self._next_id] = Http2Stream(self, self._next_id, receiver)
         self._next_id += 2
-        self.leaving = self._next_id > STREAM_MAX
+        self.draining = self._next_id > STREAM_MAX
         stream.send_head(head, end)
         return stream
 
@@ -445,9 +445,9 @@ class Connection:
 
     def leave(self) -> None:
         """Shut down gracefully: send GOAWAY, and close when the open streams have ended."""
-        if not self.leaving and not self.closed:
+        if not self.draining and not self.closed:
             self.put(_goaway(self._peer_last_id, ErrorCode.NO_ERROR, ""))
-            self.leaving = True
+            self.draining = True
             self._close_if_idle()
 
     def close(self, message: str, code: int = ErrorCode.NO_ERROR) -> None:
@@ -458,7 +458,7 @@ class Connection:
         self.closed = True
         for stream in list(self.streams.values()):
             stream.lost(StreamLost(message, code))
-        self.on_room()
+        self.on_capacity()
 
     # ------------------------------------------------------------ for streams
 
@@ -494,10 +494,10 @@ class Connection:
         if self.streams.pop(stream.id, None) is not None:
             self._close_if_idle()
             if was_full and self.client:
-                self.on_room()
+                self.on_capacity()
 
     def _close_if_idle(self) -> None:
-        if self.leaving and not self.streams and not self.closed:
+        if self.draining and not self.streams and not self.closed:
             self.closed = True
             self.put(b"")  # Wake the owner, so that it notices `closed`.
 
@@ -679,7 +679,7 @@ class Connection:
     def _accept_stream(self, number: int, head: Head) -> None:
         if not number & 1:
             raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"a client can't open stream {number}")
-        if self.leaving:
+        if self.draining:
             return  # Our GOAWAY has already marked this stream as unprocessed.
         self._peer_last_id = number
         if len(self.streams) >= self.settings.streams_max:
@@ -718,7 +718,7 @@ class Connection:
                 raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"ENABLE_PUSH must be 0 or 1, got {value}")
         self.ready = True
         self.put(frame(frames.SETTINGS, ACK, 0))
-        self.on_room()
+        self.on_capacity()
 
     def _take_credit(self, number: int, stream: Http2Stream | None, size: int) -> None:
         if number == 0:
@@ -745,12 +745,12 @@ class Connection:
         last, code = int.from_bytes(body[:4], "big") & STREAM_MAX, int.from_bytes(body[4:8], "big")
         debug_text = "".join(c for c in body[8 : 8 + GOAWAY_TEXT_BYTES_MAX].decode(errors="replace") if c.isprintable())
         message = f"the peer takes no more requests: {error_name(code)} {debug_text}".rstrip()
-        self.leaving = True
+        self.draining = True
         if self.client:
             for stream in [stream for number, stream in self.streams.items() if number > last]:
                 stream.lost(StreamLost(message, code, unprocessed=True))
         self._close_if_idle()
-        self.on_room()
+        self.on_capacity()
 
     # ------------------------------------------------------------ rules
 
@@ -762,7 +762,7 @@ class Connection:
     def _check_known(self, number: int) -> None:
         """Raise unless the stream was open once, in which case its frames were merely in flight when it closed."""
         last = self._next_id - 2 if self.client else self._peer_last_id
-        if not number & 1 or (number > last and not self.leaving):
+        if not number & 1 or (number > last and not self.draining):
             raise _ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {number} was never opened")
 
     @staticmethod

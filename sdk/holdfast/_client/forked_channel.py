@@ -154,14 +154,14 @@ class ForkedChannel:
         """Wait for a connection that can accept a call. Raises OSError."""
         while True:
             protocol = await self._connected()
-            if protocol.connection.has_room:
+            if protocol.connection.has_capacity:
                 return protocol
             self._capacity.clear()
             await self._capacity.wait()
 
     def _usable(self) -> Http2Protocol | None:
         protocol = self._protocol
-        return None if protocol is None or protocol.connection.leaving or protocol.connection.closed else protocol
+        return None if protocol is None or protocol.connection.draining or protocol.connection.closed else protocol
 
     async def _connected(self) -> Http2Protocol:
         """Return a usable connection, connecting if necessary. Raises OSError."""
@@ -196,7 +196,7 @@ class ForkedChannel:
             keepalive_timeout_s=self._keepalive_timeout_s,
         )
         connection, changed = protocol.connection, asyncio.Event()
-        connection.on_room = changed.set
+        connection.on_capacity = changed.set
         try:
             while not connection.ready and not connection.closed:
                 changed.clear()
@@ -206,7 +206,7 @@ class ForkedChannel:
             raise
         if connection.closed:
             raise ConnectionError("the peer closed the connection, or does not speak HTTP/2")
-        connection.on_room = self._capacity.set
+        connection.on_capacity = self._capacity.set
         return protocol
 
     # ------------------------------------------------------------ for calls

@@ -51,7 +51,7 @@ from holdfast._values import wire
 from holdfast.codec import CodecFailed
 from holdfast.errors import Cancelled, InvalidValue, RetryableError, TerminalError
 from holdfast.handler import HandlerDefinition, HandlerType
-from holdfast.limit import for_nodes
+from holdfast.limit import limit_metadata
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -413,9 +413,9 @@ class Attempt:
             context.new_steps = []
         if journal.out:
             if steps and not journal.urgent and not adopts:
-                self._hold(journal.take_out())
+                self._hold(journal.take_outgoing())
             else:
-                self._send(journal.take_out())
+                self._send(journal.take_outgoing())
         if steps and self._runner is not None:  # Sending fails the attempt if the codec raises.
             self._create_steps().start(steps)
         if adopts and self._steps is not None:
@@ -506,7 +506,7 @@ class Attempt:
     def send_limit_request(self, step: Step, acquire: bool) -> None:
         self.check_features("run a step under a cluster-wide limit")
         assert step.limit is not None
-        limit = json.dumps(for_nodes(step.limit)) if acquire else ""
+        limit = json.dumps(limit_metadata(step.limit)) if acquire else ""
         message = ep.StepLimit(step=step.completion_id, limit=limit)
         self._send([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
@@ -679,7 +679,7 @@ class Attempt:
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         invocation, definition = self._invocation, self._definition
-        message = error_message(error, step, retry_ms, gives_up=definition.gives_up)
+        message = error_message(error, step, retry_ms, kills_on_max_attempts=definition.kills_on_max_attempts)
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
         self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
@@ -697,12 +697,12 @@ class Attempt:
             self.fail(error)
         except Exception:
             logger.exception("%s (%s) could not report its failure", self._invocation.path, self._invocation.id)
-            self._journal.take_out()
+            self._journal.take_outgoing()
             message = pb.ErrorMessage(code=500, message=type(error).__name__)
             self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
 
     def _end(self, last: bytes) -> None:
-        frames = self._journal.take_out()
+        frames = self._journal.take_outgoing()
         if self._emitter is not None:
             frames += self._emitter.take()
         if self._held:

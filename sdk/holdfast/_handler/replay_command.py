@@ -26,7 +26,7 @@ from holdfast_proto.text import escaped, marked_lines, printable_json
 
 RECORDING = "HOLDFAST_REPLAY"
 """The environment variable that names the recording file or, with CHECK, a directory of them."""
-HOW = "HOLDFAST_REPLAY_AS"
+MODE_VARIABLE = "HOLDFAST_REPLAY_AS"
 """The environment variable with the mode: ``text``, ``json``, ``pdb`` (text, under the debugger) or CHECK."""
 CHECK = "check"
 DIFFERS, NOT_REPLAYABLE = 1, 2
@@ -34,12 +34,12 @@ DIFFERS, NOT_REPLAYABLE = 1, 2
 
 def run(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iterable[Interceptor]) -> int:
     """Replay the recording, print the result, and return the exit code."""
-    if os.environ.get(HOW) == CHECK:
+    if os.environ.get(MODE_VARIABLE) == CHECK:
         return _check(services, codec, interceptors)
     recording = _take(Path(os.environ[RECORDING]))
-    how = os.environ.get(HOW, "text")
+    how = os.environ.get(MODE_VARIABLE, "text")
     try:
-        wrap = _debugged if how == "pdb" else None
+        wrap = _with_breakpoint if how == "pdb" else None
         replayed = replay(services, recording, codec=codec, interceptors=interceptors, wrap=wrap)
     except NotReplayable as error:
         print(marked_lines(f"holdfast: {error}"), file=sys.stderr)
@@ -101,7 +101,7 @@ def _short(text: str) -> str:
     return text.replace(f"{Path.cwd()}{os.sep}", "")
 
 
-def _debugged(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_breakpoint(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap ``function`` so that the debugger stops at its first line."""
     if inspect.iscoroutinefunction(function):
 

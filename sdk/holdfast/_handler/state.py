@@ -26,7 +26,7 @@ _GET_LAZY_STATE = MessageType.GET_LAZY_STATE
 
 
 class StateSnapshot(NamedTuple):
-    """What an attempt knew of its object's state when it ended; the fields are those of `State`."""
+    """An attempt's view of its object's state when it ended; the fields are those of `State`."""
 
     values: dict[bytes, bytes | None]
     partial: bool

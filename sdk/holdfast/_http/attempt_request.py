@@ -144,7 +144,7 @@ class AttemptRequest:
     def _open(self, opening: ep.Open) -> Attempt:
         head = self._head
         if opening.protocol_version != PROTOCOL_VERSION:
-            raise Refused(415, f"protocol version {opening.protocol_version}, this SDK speaks {PROTOCOL_VERSION}")
+            raise Refused(415, f"protocol version {opening.protocol_version}, this SDK supports {PROTOCOL_VERSION}")
         if head.signed_key not in (None, opening.key):
             raise Refused(UNAUTHORIZED, "the request was signed for another key")
         if opening.predecessor:

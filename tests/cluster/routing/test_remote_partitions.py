@@ -94,7 +94,7 @@ class Client(Request):
         self.answers.append(answer)
 
     def moved(self, error: LogError, taken: bool) -> None:
-        self.router.ask_again(self)
+        self.router.resend(self)
 
     async def answer(self) -> Answer:
         await until(lambda: bool(self.answers))

@@ -50,7 +50,7 @@ class Recorder(Receiver):
 
     def on_data(self, data, ended):
         if ended:
-            self.had_capacity = self.link.has_room
+            self.had_capacity = self.link.has_capacity
 
 
 def requested():
@@ -64,7 +64,7 @@ def requested():
 def test_reading_resumes_when_a_response_ends_beyond_the_window():
     link, transport, _ = requested()
     link.data_received(response(bytes(WINDOW_BYTES + 1)))
-    assert link.has_room
+    assert link.has_capacity
     assert transport.reading
 
 

@@ -223,7 +223,7 @@ async def test_an_http_1_server_is_distinguished_from_an_unreachable_one(closed_
     assert refused.value.code == discovery.OVER_HTTP_1
     with pytest.raises(DiscoveryError, match=r"which HTTP/1\.1 can't do") as refused:
         await discover_http(http, address, HttpEndpoint(http_1=True))
-    assert refused.value.code == discovery.ONE_WAY
+    assert refused.value.code == discovery.HALF_DUPLEX
     found = await discover_http(http, f"{address}/rr", HttpEndpoint(http_1=True))
     assert found.http == HttpEndpoint(bidirectional=False, http_1=True)
     listener.close()

@@ -31,7 +31,7 @@ from holdfast_cluster.cli.dev.file_watcher import watch
 from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
 from holdfast_cluster.config.config import GRPC_PORT, Config
 from holdfast_cluster.node.node import Node
-from holdfast_cluster.node.start_failure import why_not_started
+from holdfast_cluster.node.start_failure import describe_start_failure
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
@@ -251,7 +251,7 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     try:
         node = await Node.start(config)
     except (LogError, StoreError, OSError) as error:
-        raise CommandFailed(f"the node can't start: {why_not_started(error, config)}", FAILED) from error
+        raise CommandFailed(f"the node can't start: {describe_start_failure(error, config)}", FAILED) from error
     _keep_out_of_git(Path(config.node.data_dir))
     _report_addresses(node, report)
     session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), report)

@@ -1,4 +1,8 @@
-"""The duties of a node that is one of several processes: reporting to the supervisor, expanding and retiring."""
+"""The duties of a node that is one of a server's several processes (see `layout`).
+
+Every process reports to the supervisor. Process 0 *expands* the server: it reports when the other processes may start.
+A process *retires* after ``node.processes`` was lowered: it hands over its replicas, leaves the cluster and exits.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,7 @@ class SupervisedProcess:
         self.report(Report.EXPAND)
 
     async def _retire(self, log: LogNode, coordination: Coordination) -> None:
-        """Leave the cluster once every group has dismissed this node. The coordination drains it meanwhile."""
+        """Leave the cluster once this node hosts no replica. The coordination drains it meanwhile."""
         name = self.layout.name
         logger.info("node.processes was lowered, so process %s hands over its replicas and exits", name)
         while True:

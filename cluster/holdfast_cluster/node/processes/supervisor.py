@@ -26,7 +26,7 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.log_format import set_up_logging
 from holdfast_cluster.node.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RETIRED
 from holdfast_cluster.node.processes.layout import ProcessLayout, Report, processes_directory, stored_processes
-from holdfast_cluster.node.start_failure import cannot_listen, why_not_started
+from holdfast_cluster.node.start_failure import cannot_listen, describe_start_failure
 from holdfast_log.runtime.connections import reserve_port
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import DirectoryInUse, LogError, WrongDirectory, process_name
@@ -59,7 +59,7 @@ def main(config: Config) -> int:
             directory = stack.enter_context(_lock_directory(config))
             supervisor = Supervisor(_reserve_ports(config, stack), directory)
         except (LogError, OSError) as error:
-            logger.error("node %s does not start: %s", config.node.name, why_not_started(error, config))
+            logger.error("node %s does not start: %s", config.node.name, describe_start_failure(error, config))
             return EXIT_REFUSED
         return asyncio.run(supervisor.run())
 

@@ -26,7 +26,7 @@ class ProcessOwner(Protocol):
         ...
 
     def on_up(self, process: EndpointProcess) -> None: ...
-    def on_room(self) -> None: ...
+    def on_capacity(self) -> None: ...
 
     def on_unreachable(self, process: EndpointProcess, message: str) -> None:
         """Handle a failed connection attempt."""
@@ -84,7 +84,7 @@ class EndpointProcess:
                 await asyncio.sleep(max(0.0, self._not_before - self._loop.time()))
                 try:
                     session = await EndpointSession.connect(
-                        self.place, self._node, self._options, self._keepalive_ms, self._owner.on_room
+                        self.place, self._node, self._options, self._keepalive_ms, self._owner.on_capacity
                     )
                 except SessionFailed as error:
                     self._count_failure()

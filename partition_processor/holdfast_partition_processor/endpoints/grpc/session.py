@@ -67,12 +67,17 @@ class EndpointSession:
 
     @classmethod
     async def connect(
-        cls, place: ProcessAddress, node: str, options: SessionOptions, keepalive_ms: int, on_room: Callable[[], None]
+        cls,
+        place: ProcessAddress,
+        node: str,
+        options: SessionOptions,
+        keepalive_ms: int,
+        on_capacity: Callable[[], None],
     ) -> EndpointSession:
         """Dial and exchange hellos. Raises SessionFailed."""
         protocol = None
         greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        mux = Session(options.limits, node, on_room=on_room)
+        mux = Session(options.limits, node, on_capacity=on_capacity)
 
         def receive(flush: bytes) -> None:
             try:
@@ -118,7 +123,7 @@ class EndpointSession:
         protocol = self._call.protocol
         self._call.on_message, self._call.on_end = self._receive, self._ended
         protocol.on_closed = self._disconnected.set
-        protocol.connection.on_room = self._check_goaway
+        protocol.connection.on_capacity = self._check_goaway
         self._idle_timer = self._loop.call_later(self._idle_timeout_s, self._check_idle, 0)
         if self._call.stream.closed:
             self._loop.call_soon(self._lost, "it ended immediately")
@@ -165,9 +170,9 @@ class EndpointSession:
 
     def _check_goaway(self) -> None:
         """After a GOAWAY, open no new streams, and end the session when its last stream ends."""
-        if self._call.protocol.connection.leaving:
+        if self._call.protocol.connection.draining:
             self.mux.last_id = STREAM_ID_MAX
-            self.mux.on_room = self._check_goaway  # The endpoint no longer needs this callback.
+            self.mux.on_capacity = self._check_goaway  # The endpoint no longer needs this callback.
             if not self.load:
                 self.end(f"endpoint {self.address} closes its connection")
 

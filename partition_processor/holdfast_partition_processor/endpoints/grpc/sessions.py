@@ -139,13 +139,13 @@ class Endpoint:
         up = self._up
         if len(up) == 1:
             session = up[0].session
-            return up[0] if session is not None and session.mux.has_room else None
+            return up[0] if session is not None and session.mux.has_capacity else None
         best, fewest = None, 0
         self._round_robin += 1
         for number in range(len(up)):
             process = up[(self._round_robin + number) % len(up)]
             session = process.session
-            if session is not None and session.mux.has_room and (best is None or session.load < fewest):
+            if session is not None and session.mux.has_capacity and (best is None or session.load < fewest):
                 best, fewest = process, session.load
         return best
 
@@ -158,12 +158,12 @@ class Endpoint:
         self._probed = False
         for broadcast in self._broadcasts:
             broadcast(process)
-        self.on_room()
+        self.on_capacity()
         up_callbacks, self._up_callbacks = self._up_callbacks, []
         for call in up_callbacks:
             call()
 
-    def on_room(self) -> None:
+    def on_capacity(self) -> None:
         """Open streams for the queued requests, in order, while there is capacity."""
         if not self.waiting or self._admitting:
             return  # A user that gives its stream back at once must not recurse into the loop below.

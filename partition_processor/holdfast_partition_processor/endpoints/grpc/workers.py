@@ -48,7 +48,7 @@ class WorkerSession:
         """
         self.name = name
         self.relay = relay
-        self.mux = Session(pool.limits, pool.node, wake, self._on_room)
+        self.mux = Session(pool.limits, pool.node, wake, self._on_capacity)
         self.mux.on_drain = self._on_drain
         self.connected_at_ms = time.time_ns() // 1_000_000
         self.ended: str | None = None
@@ -120,9 +120,9 @@ class WorkerSession:
     def _on_drain(self) -> None:
         self.mux.send_drain()
         self._pool.on_draining()
-        self._on_room()
+        self._on_capacity()
 
-    def _on_room(self) -> None:
+    def _on_capacity(self) -> None:
         if self.mux.peer_is_draining:
             self._loop.call_soon(self._end_if_drained)  # Later, because a stream may be replaced by a thread watch.
         elif self._pool.waiting:
@@ -260,13 +260,13 @@ class WorkerPool:
         the least busy, and would use up the retries of invocations that the others can run.
         """
         sessions = self._accepting
-        if len(sessions) == 1 and sessions[0].mux.has_room:
+        if len(sessions) == 1 and sessions[0].mux.has_capacity:
             return sessions[0]
         best, lowest = None, (False, 0)
         self._round_robin += 1
         for number in range(len(sessions)):
             session = sessions[(self._round_robin + number) % len(sessions)]
-            if session.mux.has_room:
+            if session.mux.has_capacity:
                 load = (session.is_stalled, len(session.mux.streams) + session.mux.violations)
                 if best is None or load < lowest:
                     best, lowest = session, load

@@ -107,10 +107,10 @@ class Aws:
 class Function:
     """A Lambda function as both `client.Connections` and `client.Link`. It accepts any number of requests."""
 
-    one_way = True
-    leaving = False
+    half_duplex = True
+    draining = False
     closed = False
-    has_room = True
+    has_capacity = True
 
     def __init__(
         self, arn: FunctionArn, uri: Uri, origin: Connections, sign: Callable[[str, bytes], Mapping[str, str]],

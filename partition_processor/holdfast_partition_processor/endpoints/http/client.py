@@ -70,26 +70,28 @@ class Exchange(Protocol):
 class Http2Link:
     """One HTTP/2 connection, which carries many requests at once."""
 
-    one_way = False
+    half_duplex = False
 
-    def __init__(self, uri: Uri, streams_max: int, on_room: Callable[[Http2Link], None], options: HttpOptions) -> None:
+    def __init__(
+        self, uri: Uri, streams_max: int, on_capacity: Callable[[Http2Link], None], options: HttpOptions
+    ) -> None:
         self.protocol = Http2Protocol(
             None, options.settings, keepalive_s=options.keepalive_s, keepalive_timeout_s=options.keepalive_timeout_s
         )
         self._connection = self.protocol.connection
-        self._connection.on_room = self.protocol.on_closed = partial(on_room, self)
+        self._connection.on_capacity = self.protocol.on_closed = partial(on_capacity, self)
         self._scheme, self._authority = uri.scheme.encode(), uri.authority.encode()
         self._streams_max = streams_max
-        self._on_room = on_room
+        self._on_capacity = on_capacity
         self.requests = 0
 
     @property
     def closed(self) -> bool:
-        return self._connection.closed or self._connection.leaving
+        return self._connection.closed or self._connection.draining
 
     @property
-    def leaving(self) -> bool:
-        return self._connection.leaving
+    def draining(self) -> bool:
+        return self._connection.draining
 
     def ping_if_busy(self) -> None:
         """Ping after a GOAWAY. Some servers (hypercorn) drop running requests but disconnect only on our next frame."""
@@ -101,8 +103,8 @@ class Http2Link:
         return len(self._connection.streams)
 
     @property
-    def has_room(self) -> bool:
-        return self._connection.has_room and len(self._connection.streams) < self._streams_max
+    def has_capacity(self) -> bool:
+        return self._connection.has_capacity and len(self._connection.streams) < self._streams_max
 
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
@@ -121,14 +123,14 @@ class Http2Link:
 class Link(Protocol):
     """A connection that requests are made on."""
 
-    one_way: bool
+    half_duplex: bool
     """Whether a request must be complete before its response starts."""
 
     @property
     def closed(self) -> bool: ...
 
     @property
-    def leaving(self) -> bool:
+    def draining(self) -> bool:
         """Whether the server has announced that it accepts no more requests on this connection."""
 
     def request(
@@ -180,7 +182,7 @@ class Origin:
     def connect(self, user: LinkUser) -> None:
         if not self._waiting:
             for link in self._links:
-                if link.has_room:
+                if link.has_capacity:
                     user.connected(link)
                     return
         self._waiting.append(user)
@@ -202,14 +204,14 @@ class Origin:
 
     # ------------------------------------------------------------ connecting
 
-    def _on_room(self, link: OwnLink) -> None:
+    def _on_capacity(self, link: OwnLink) -> None:
         """Serve queued requests after ``link`` has gained capacity or has closed."""
         if link.closed and link in self._links:
             self._links.remove(link)
             if isinstance(link, Http2Link):
                 link.ping_if_busy()
         waiting = self._waiting
-        while waiting and (free := next((each for each in self._links if each.has_room), None)) is not None:
+        while waiting and (free := next((each for each in self._links if each.has_capacity), None)) is not None:
             waiting.popleft().connected(free)
         if waiting:
             self._connect_soon()
@@ -246,7 +248,7 @@ class Origin:
         task = asyncio.current_task()
         assert task is not None, "this coroutine runs as a task"
         self._connecting.discard(task)  # another one may be needed at once
-        self._on_room(link)
+        self._on_capacity(link)
 
     async def _dial(self) -> OwnLink:
         """Open a connection. Over TLS, the server selects the HTTP version through ALPN."""
@@ -258,10 +260,10 @@ class Origin:
             if self._http_1 or (secured is not None and chosen != "h2"):
                 self._is_serial = True
                 links.append(
-                    link := Http1Link(uri.authority, self._options.settings.stream_window_bytes, self._on_room)
+                    link := Http1Link(uri.authority, self._options.settings.stream_window_bytes, self._on_capacity)
                 )
                 return link
-            links.append(other := Http2Link(uri, self._options.streams_max, self._on_room, self._options))
+            links.append(other := Http2Link(uri, self._options.streams_max, self._on_capacity, self._options))
             return other.protocol
 
         if not uri.secure:
@@ -325,7 +327,7 @@ class Unreachable(HttpFailed):
 class FetchedResponse(msgspec.Struct, frozen=True):
     head: Head
     body: bytes
-    one_way: bool = False
+    half_duplex: bool = False
     """Whether it came over a connection that can't stream in both directions at once."""
 
 
@@ -343,12 +345,12 @@ class _ResponseCollector(Receiver):
         self._size = 0
         self._body_bytes_max = body_bytes_max
         self._head: Head | None = None
-        self._one_way = False
+        self._half_duplex = False
         self.exchange: Exchange | None = None
         self.response: asyncio.Future[FetchedResponse] = asyncio.get_running_loop().create_future()
 
     def connected(self, link: Link) -> None:
-        self._one_way = link.one_way
+        self._half_duplex = link.half_duplex
         self.exchange = link.request(*self._request, self, self._body, True)
 
     def unreachable(self, message: str) -> None:
@@ -386,7 +388,7 @@ class _ResponseCollector(Receiver):
     def _done(self) -> None:
         assert self._head is not None, "a body has a head"
         if not self.response.done():
-            self.response.set_result(FetchedResponse(self._head, b"".join(self._parts), self._one_way))
+            self.response.set_result(FetchedResponse(self._head, b"".join(self._parts), self._half_duplex))
 
     def _fail(self, error: HttpFailed) -> None:
         if not self.response.done():

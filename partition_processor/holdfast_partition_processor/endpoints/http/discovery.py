@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.endpoints.address import MalformedAddress
 from holdfast_partition_processor.endpoints.discovery import (
+    HALF_DUPLEX,
     MANIFEST_BYTES_MAX,
-    ONE_WAY,
     OVER_HTTP_1,
     UNFIT,
     UNREACHABLE,
@@ -36,7 +36,7 @@ from holdfast_proto import http_binding
 HEADERS_MAX = 64
 HEADER_BYTES_MAX = 8 * 1024
 _NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-zA-Z-]+")
-_OURS = re.compile(
+_RESERVED_HEADERS = re.compile(
     r"(?i)(x-restate-.*|x-holdfast-(mode|log-level)|host|connection|content-length|content-type|accept"
     r"|transfer-encoding|te|upgrade)"
 )
@@ -101,12 +101,12 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
     sdk = response.head.headers.get(b"x-restate-server", b"").decode(errors="replace")
     try:
         found = read_manifest(response.body, "".join(character for character in sdk if character.isprintable()))
-        if found.bidirectional and response.one_way:
+        if found.bidirectional and response.half_duplex:
             raise DiscoveryError(
                 f"{address} needs to receive results while its handlers run (BIDI_STREAM), which "
                 f"{'Lambda' if is_arn(address) else 'HTTP/1.1'} can't do; serve it over HTTP/2, or have the SDK use "
                 "request-response",
-                ONE_WAY,
+                HALF_DUPLEX,
             )
         http = replace(wanted, bidirectional=found.bidirectional, compression=found.compression, native=False)
         return validate(found.services, http)
@@ -120,7 +120,7 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
 def _native_manifest(address: str, response: FetchedResponse, wanted: HttpEndpoint) -> Manifest:
     """Read the response of Holdfast's SDK, which can use request-response mode wherever it offers the other one."""
     is_offered = response.head.headers.get(http_binding.MODE_HEADER) == http_binding.BIDIRECTIONAL
-    http = replace(wanted, bidirectional=is_offered and not response.one_way, compression="", native=True)
+    http = replace(wanted, bidirectional=is_offered and not response.half_duplex, compression="", native=True)
     try:
         return validate(ep.DiscoverResponse.FromString(response.body), http)
     except DecodeError as error:
@@ -146,7 +146,7 @@ def check_headers(headers: Iterable[tuple[str, str]]) -> None:
     if len(given) > HEADERS_MAX:
         raise DiscoveryError(f"there are {len(given)} additional headers, the limit is {HEADERS_MAX}")
     for name, value in given:
-        if len(name) > HEADER_BYTES_MAX or not _NAME.fullmatch(name) or _OURS.fullmatch(name):
+        if len(name) > HEADER_BYTES_MAX or not _NAME.fullmatch(name) or _RESERVED_HEADERS.fullmatch(name):
             raise DiscoveryError(f"{name[:80]!r} can't be an additional header")
         if len(name) + len(value) > HEADER_BYTES_MAX or not value.isprintable() or value != value.strip():
             limit = f"at most {HEADER_BYTES_MAX} characters, no line ends, no space around it"

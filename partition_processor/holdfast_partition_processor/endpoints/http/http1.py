@@ -19,17 +19,17 @@ _HOP_BY_HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"proxy-connectio
 class Http1Link(asyncio.Protocol):
     """One HTTP/1.1 connection.
 
-    ``on_room`` is called when it is ready for the next request, or has closed. Reading pauses while more than
+    ``on_capacity`` is called when it is ready for the next request, or has closed. Reading pauses while more than
     ``window_bytes`` of a response are received but not consumed.
     """
 
-    one_way = True
-    leaving = False
+    half_duplex = True
+    draining = False
 
-    def __init__(self, authority: str, window_bytes: int, on_room: Callable[[Http1Link], None]) -> None:
+    def __init__(self, authority: str, window_bytes: int, on_capacity: Callable[[Http1Link], None]) -> None:
         self._authority = authority.encode()
         self._window_bytes = window_bytes
-        self._on_room = on_room
+        self._on_capacity = on_capacity
         self._transport: asyncio.Transport | None = None
         self._exchange: _Exchange | None = None
         self._parser = httptools.HttpResponseParser(self)
@@ -53,7 +53,7 @@ class Http1Link(asyncio.Protocol):
         return int(self._exchange is not None)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return self._exchange is None and self._reusable and not self._lost
 
     def request(
@@ -61,7 +61,7 @@ class Http1Link(asyncio.Protocol):
     ) -> _Exchange:
         """Send a whole request. With HTTP/1.1, nothing can be added once the response has started."""
         assert end, "an HTTP/1.1 request is sent whole"
-        assert self.has_room, "the caller checks has_room first"
+        assert self.has_capacity, "the caller checks has_capacity first"
         assert self._transport is not None, "it is connected"
         lines = [method + b" " + path + b" HTTP/1.1", b"host: " + self._authority]
         lines += [name + b": " + value for name, value in fields]
@@ -126,7 +126,7 @@ class Http1Link(asyncio.Protocol):
             exchange.closed = True
             exchange.receiver.on_lost(error)
         if not was_lost:
-            self._on_room(self)
+            self._on_capacity(self)
 
     # ------------------------------------------------------------ parser
 
@@ -171,8 +171,8 @@ class Http1Link(asyncio.Protocol):
         exchange.receiver.on_data(b"", True)
         if not self._reusable:
             self.close("it closes the connection")
-        elif self.has_room:
-            self._on_room(self)
+        elif self.has_capacity:
+            self._on_capacity(self)
 
 
 class _Exchange:

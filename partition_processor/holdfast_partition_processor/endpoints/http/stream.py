@@ -332,7 +332,7 @@ class HttpStream(Receiver):
             self._end()
 
     def on_lost(self, error: StreamLost) -> None:
-        left = self._link is not None and self._link.leaving  # After a GOAWAY, the first request is dead.
+        left = self._link is not None and self._link.draining  # After a GOAWAY, the first request is dead.
         may_reopen = not self._answered and self._user is not None and self._reopened < REOPENED_MAX
         if may_reopen and (error.unprocessed or left):
             self._exchange = None

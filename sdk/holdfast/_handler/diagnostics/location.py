@@ -17,7 +17,7 @@ from typing import Any
 import holdfast_proto
 
 _PACKAGES = (str(Path(__file__).parents[2]), str(Path(holdfast_proto.__file__).parent))
-_OURS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
+_FRAMEWORK_PATHS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt.py")
 """The file at which a stack search stops, because frames further out do not belong to a handler."""
@@ -28,7 +28,7 @@ class _Owners(dict[str, bool | None]):
 
     def __missing__(self, file: str) -> bool | None:
         is_library = file.startswith(_INSTALLED) or "/site-packages/" in file  # also of the user or a base environment
-        found = self[file] = None if file.startswith(_OURS) else not is_library
+        found = self[file] = None if file.startswith(_FRAMEWORK_PATHS) else not is_library
         return found
 
 

@@ -117,7 +117,7 @@ class Journal:
         self.invocation_id = invocation_id
         self.command_bytes_max = command_bytes_max
         self.out: list[bytes] = []
-        """Frames to send; the caller removes them with `take_out`."""
+        """Frames to send; the caller removes them with `take_outgoing`."""
         self.urgent = False
         """Whether `out` has a command that must not be held, such as a call or a timer."""
         self.proposed: dict[int, Any] = {}
@@ -370,7 +370,7 @@ class Journal:
         if self.failure is not None:
             raise self.failure
         if self.owner != get_ident():
-            raise used_outside()
+            raise outside_handler_error()
 
     def close(self) -> None:
         """Mark the attempt as ended, and drop the waiters.
@@ -425,7 +425,7 @@ class Journal:
             waiting_named_signals=names,
         )
 
-    def take_out(self) -> list[bytes]:
+    def take_outgoing(self) -> list[bytes]:
         out, self.out = self.out, []
         self.urgent = False
         return out
@@ -437,7 +437,7 @@ class Journal:
         return failure
 
 
-def used_outside() -> NotDurable:
+def outside_handler_error() -> NotDurable:
     return NotDurable(
         f"a context was used outside of its handler, in {caller()}: a function passed to ctx.run, or a "
         "thread or task of your own, must not use the context; do it in the handler, before or after"

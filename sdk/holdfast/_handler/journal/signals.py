@@ -28,7 +28,7 @@ class Signals:
         self._early_awakeables: dict[int, pb.Notification] = {}
         self._named: dict[str, deque[SignalWaiter]] = {}
         self._early_named: dict[str, deque[pb.Notification]] = {}
-        self._taken: dict[str, list[SignalWaiter]] = {}  # by name, the futures that got one, in order
+        self._taken: dict[str, list[SignalWaiter]] = {}  # The waiters that received a signal, by name, in order.
 
     def deliver(self, signal: pb.Notification) -> None:
         """Deliver a signal to the first waiter that is still pending, or buffer it."""
@@ -81,7 +81,7 @@ class Signals:
         return tuple(indexes), tuple(names)
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
-        """Add to a checkpoint which named signals the handler has noticed."""
+        """Add to a checkpoint which named signals the handler has awaited or inspected since they arrived."""
         for name, waiters in self._taken.items():
             taken = max((position + 1 for position, waiter in enumerate(waiters) if waiter.noticed), default=0)
             checkpoint.signals[name] = taken

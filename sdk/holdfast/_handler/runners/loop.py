@@ -229,7 +229,7 @@ class InvocationLoop(CustomLoop):
 
     def time(self) -> float:
         if "anyio" in sys.modules and _starts_anyio_thread(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
-            raise _not_durable("work in another thread (anyio.to_thread)", self.asked_by())
+            raise _not_durable("work in another thread (anyio.to_thread)", self.io_caller_location())
         return self._clock.time_ms() / 1000
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -243,9 +243,9 @@ class InvocationLoop(CustomLoop):
         context: Context | None = None,
         **options: Any,
     ) -> asyncio.Task[T]:
-        made_by = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
-        if made_by.f_code.co_name in ("_ensure_future", "ensure_future"):
-            _check_order(made_by)
+        creator = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+        if creator.f_code.co_name in ("_ensure_future", "ensure_future"):
+            _check_order(creator)
         self.last_number = number = self.last_number + 1
         if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
             coro = _awaited(cast("asyncio.Future[T]", coro))
@@ -293,7 +293,7 @@ class InvocationLoop(CustomLoop):
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
         """Do nothing, because this loop has no executor."""
 
-    def asked_by(self) -> str:
+    def io_caller_location(self) -> str:
         """Return the location of the user's code that requested IO.
 
         A library such as httpx does its IO in its own task. The user's code is then not on the stack, and the main
@@ -384,14 +384,14 @@ def _starts_anyio_thread(frame: FrameType) -> bool:
     return asker is not None and asker.f_code.co_qualname == "WorkerThread.__init__"
 
 
-def _check_order(made_by: FrameType) -> None:
+def _check_order(creator: FrameType) -> None:
     """Raise NotDurable if ``asyncio.as_completed`` is creating this task.
 
     It starts coroutines in set order, which differs between processes. The rest of asyncio preserves the given order,
     and our tasks and futures have deterministic hashes.
     """
-    frame = made_by.f_back
-    while frame is not None and frame.f_code.co_filename == made_by.f_code.co_filename:
+    frame = creator.f_back
+    while frame is not None and frame.f_code.co_filename == creator.f_code.co_filename:
         if frame.f_code.co_qualname in _AS_COMPLETED:
             raise NotDurable(
                 f"asyncio.as_completed takes coroutines in any order, in {caller()}: pass it futures of the context or "
@@ -412,7 +412,7 @@ def _not_durable(what: str, where: str) -> NotDurable:
 
 def _refuse(name: str) -> Callable[..., Any]:
     def refuse(self: InvocationLoop, *args: Any, **kwargs: Any) -> Any:
-        raise _not_durable(_IO[name], self.asked_by())
+        raise _not_durable(_IO[name], self.io_caller_location())
 
     refuse.__name__ = name
     return refuse

@@ -49,7 +49,7 @@ class StepOwner(ActiveAttempt, Protocol):
     def send_report(self, report: ep.StepReport) -> None: ...
 
     def step_stopped(self) -> None:
-        """A step has stopped running without a result, so the attempt may be able to suspend."""
+        """Handle a step that has stopped without a result, after which the attempt may be able to suspend."""
         ...
 
     def supersede(self, session: object) -> None:
@@ -115,7 +115,7 @@ class AttemptSteps:
         self._adopted: list[Step] = []
 
     def __bool__(self) -> bool:
-        """Whether a step runs, or waits to run again."""
+        """Return whether a step runs, or waits to run again."""
         return bool(self._executing)
 
     @property

@@ -10,13 +10,16 @@ from types import SimpleNamespace
 
 import django
 import pytest
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connections, transaction
+from django.test import override_settings
 
 from examples.demo.processes import Process, wait_until_healthy
 from holdfast import SyncClient, TerminalError
 from holdfast.django import outbox
+from tests.cluster.real_node import RealNode
 from tests.system.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
@@ -63,12 +66,20 @@ def shop(database, tmp_path_factory):
         for process in (site.node, *site.endpoints):
             process.start()
         wait_until_healthy(site.node, site.port, services=5)
-        with SyncClient(address) as client:
+        with SyncClient(address, codec=settings.HOLDFAST_CODEC()) as client:
             yield SimpleNamespace(
                 client=client,
+                node=RealNode(site.directory, site.node, grpc=site.port + 1),
                 services=import_module(f"{PROJECT}.shop.services"),
                 tasks=import_module(f"{PROJECT}.shop.tasks"),
             )
+
+
+@pytest.fixture
+def plain_rows(database):
+    """Write to the outbox without the project's codec, so that the test can read the rows."""
+    with override_settings(HOLDFAST_CODEC=None):
+        yield
 
 
 def query(statement, *values, using="default"):
@@ -95,6 +106,7 @@ def restart(database):
     connections.close_all()
 
 
+@pytest.mark.usefixtures("plain_rows")
 def test_only_committed_sends_start_invocations(shop):
     add = shop.services.add
     with transaction.atomic():
@@ -111,6 +123,7 @@ def test_only_committed_sends_start_invocations(shop):
     eventually(lambda: sorted(notes("sent:")) == ["sent: after", "sent: before"], "both committed sends have run")
 
 
+@pytest.mark.usefixtures("plain_rows")
 def test_using_selects_the_database_and_its_transaction(shop):
     with transaction.atomic():
         outbox.options(using="archive").send(shop.services.add, "archived")
@@ -229,9 +242,13 @@ def test_a_task_does_not_start_before_run_after(shop):
 
 
 def test_a_full_queue_starts_higher_priorities_first_and_blocks_no_other_queue(shop, tmp_path):
-    blocker = reaches(shop.tasks.wait_for.using(queue_name="serial").enqueue(str(tmp_path / "go")), "RUNNING")
-    low, high = (shop.tasks.divide.using(queue_name="serial", priority=each).enqueue(1, 1) for each in (-80, 80))
-    wait_until_sent()
+    blocker = reaches(shop.tasks.wait_for.using(queue_name="série").enqueue(str(tmp_path / "go")), "RUNNING")
+    low, high = (shop.tasks.divide.using(queue_name="série", priority=each).enqueue(1, 1) for each in (-80, 80))
+
+    def waiting():
+        return {limit["name"]: limit["waiting"] for limit in shop.node.json("limits", "list")["limits"]}
+
+    eventually(lambda: waiting().get("django-tasks.default:série") == 2, "both tasks wait for the queue's limit")
     reaches(shop.tasks.divide.enqueue(1, 1), "SUCCESSFUL")
     (tmp_path / "go").touch()
     assert reaches(high, "SUCCESSFUL").started_at < reaches(low, "SUCCESSFUL").started_at

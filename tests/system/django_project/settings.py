@@ -1,9 +1,17 @@
 """The settings of the Django project that tests/system/test_django.py runs."""
 
 import os
+import zlib
 
 from holdfast import RetryPolicy
 
+
+class Compressed:
+    encode = staticmethod(zlib.compress)
+    decode = staticmethod(zlib.decompress)
+
+
+HOLDFAST_CODEC = Compressed
 SECRET_KEY = "for tests"
 USE_TZ = True
 TIME_ZONE = "UTC"
@@ -28,6 +36,6 @@ DATABASES["persistent"] = {
 }
 BACKEND = "holdfast.django.tasks.Backend"
 TASKS = {
-    "default": {"BACKEND": BACKEND, "QUEUES": ["default", "serial"], "OPTIONS": {"CONCURRENCY": 1}},
+    "default": {"BACKEND": BACKEND, "QUEUES": ["default", "série"], "OPTIONS": {"CONCURRENCY": 1}},
     "retrying": {"BACKEND": BACKEND, "OPTIONS": {"RETRY": RetryPolicy(0.01, max_attempts=3), "RETENTION": "1d"}},
 }

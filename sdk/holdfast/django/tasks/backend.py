@@ -42,7 +42,7 @@ class Backend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         from holdfast.django.models import TaskRecord
         from holdfast.django.tasks.results import result_of
-        from holdfast.django.tasks.runner import RUN_HANDLER, TaskRequest
+        from holdfast.django.tasks.runner import QUEUE_HEADER, RUN_HANDLER, TaskRequest
 
         self.validate_task(task)
         record = TaskRecord(
@@ -59,6 +59,7 @@ class Backend(BaseTaskBackend):
         result = result_of(record)  # A task that the worker could not import is refused here.
         attributes = {"task": task.module_path[-TASK_ATTRIBUTE_CHARACTERS_MAX:], "task_id": result.id}
         headers = {
+            QUEUE_HEADER: task.queue_name,
             "x-holdfast-priority": str(priority_level(task.priority)),
             "x-holdfast-attributes": urlencode(attributes),
         }
@@ -72,7 +73,7 @@ class Backend(BaseTaskBackend):
         )
         with transaction.atomic(using=database):
             record.save(using=database, force_insert=True)
-            sender.send_by_name(self._options.service, RUN_HANDLER, asdict(TaskRequest(result.id, task.queue_name)))
+            sender.send_by_name(self._options.service, RUN_HANDLER, asdict(TaskRequest(result.id)))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 

@@ -30,6 +30,8 @@ from holdfast.service import Service
 logger = logging.getLogger("holdfast.django.tasks")
 
 RUN_HANDLER = "run"
+QUEUE_HEADER = "x-django-queue"
+"""The header that selects the limit. Nodes could not read the queue from an input that a codec has encoded."""
 MAINTENANCE_INTERVAL = "1h"
 RECONCILE_PAGE_RECORDS = 200
 """Records that one invocation checks, which bounds its journal."""
@@ -38,10 +40,9 @@ SUMMARY_CHARACTERS_MAX = 1_000
 
 @dataclass(frozen=True)
 class TaskRequest:
-    """The input of an invocation: the id of the task's record, and its queue, which selects the limit."""
+    """The input of an invocation: the id of the task's record."""
 
     id: str
-    queue: str
 
 
 @dataclass(frozen=True)
@@ -74,7 +75,7 @@ class TaskRunner:
         self._options = options
         self._sender = sender
         self.service = service = Service(options.service, documentation=f"Runs Django's task backend {alias!r}.")
-        queue_limit = Limit(options.concurrency, options.service + ":{input.queue}")
+        queue_limit = Limit(options.concurrency, f"{options.service}:{{headers.{QUEUE_HEADER}}}")
         self._run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
         self._reconcile_handler = service.handler(self.reconcile)
         service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)

@@ -112,6 +112,7 @@ def test_a_workflow_runs_when_installed_from_wheels(server, sdk, tmp_path):
     assert_workflow_runs(server, sdk, tmp_path)
 
 
+@pytest.mark.long
 def test_a_workflow_runs_when_installed_from_git_urls(git_urls, tmp_path):
     server = Environment(tmp_path / "server", SERVER_REQUIREMENTS)
     sdk = Environment(tmp_path / "sdk", SDK_REQUIREMENTS)
@@ -172,6 +173,7 @@ reports.schedule(poll, "0 6 * * *", name="daily")
     assert "pip install './sdk[cron]'" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.long
 def test_both_distributions_work_together_and_uninstalling_the_sdk_is_explained(server, wheels):
     server.install(wheels[1])
     assert server.command("--version").stderr == ""

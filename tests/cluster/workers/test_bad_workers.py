@@ -142,7 +142,12 @@ async def test_garbage_from_one_worker_ends_only_its_own_session(guarded):
 async def warnings_while_retrying(monkeypatch, caplog, address, **options):
     """Run a worker for four tries to connect, check that they are spaced out, and return its warnings."""
     tries, connect, loop = [], Dialer.connect, asyncio.get_running_loop()
-    monkeypatch.setattr(Dialer, "connect", lambda *arguments: (tries.append(loop.time()), connect(*arguments))[1])
+
+    def connect_patiently(dialer, target, seconds_max):
+        tries.append(loop.time())
+        return connect(dialer, target, 60)  # A timeout on a stalled machine would be a second kind of problem.
+
+    monkeypatch.setattr(Dialer, "connect", connect_patiently)
     async with Endpoint([labelled("shop", "a")], connect=address, version="1", **options).running():
         await until(lambda: len(tries) >= 4)
     assert tries[3] - tries[0] >= 0.3
@@ -167,6 +172,7 @@ async def test_a_wrong_address_is_reported_once_and_retried_with_pauses(mistake,
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_node_of_the_previous_release_is_reported_as_such(tmp_path, monkeypatch, caplog):
     for name, value in environment_of(PREVIOUS, tmp_path).items():
         monkeypatch.setenv(name, value)

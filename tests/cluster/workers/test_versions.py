@@ -28,6 +28,13 @@ def node(tmp_path_factory):
     assert "Traceback" not in started.process.log.read_text()
 
 
+@pytest.fixture(autouse=True)
+def patient_draining(monkeypatch):
+    """Let a stopping worker wait for a stalled node. Frames that it gave up on would count as a failed attempt."""
+    monkeypatch.setattr("holdfast._connector.ACKNOWLEDGE_SECONDS_MAX", 60)
+    monkeypatch.setattr("holdfast._session_host.CLOSE_SECONDS_MAX", 60)
+
+
 async def start_waiting(node, service):
     """Start the service's `wait` handler, and return the invocation's id once its first step is stored."""
     sent = await asyncio.to_thread(node.json, "send", f"{service}/wait")
@@ -183,8 +190,7 @@ async def test_a_call_waits_for_a_worker_without_using_up_retries_and_goes_to_th
             assert await sent.result() == "new"
 
 
-async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node, monkeypatch):
-    monkeypatch.setattr("holdfast._connector.ACKNOWLEDGE_SECONDS_MAX", 60)
+async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node):
     started, release = asyncio.Event(), asyncio.Event()
 
     def draining(label):
@@ -217,6 +223,7 @@ async def test_a_draining_worker_finishes_its_step_and_gets_no_new_attempts(node
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_worker_outlives_a_restart_of_its_node_which_remembers_the_latest_version(tmp_path):
     ports = ("--port-base", str(free_ports(PORTS_PER_NODE)))
     node = await asyncio.to_thread(start_node, tmp_path, *ports)

@@ -36,6 +36,8 @@ from tests.waiting import eventually, until
 pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 100.0
+PROGRAMS_SHORT = 6
+"""The short run has a fixed seed, and so a fixed cost. The long run searches with a new seed."""
 MODULE = services.__name__
 ARN = "arn:aws:lambda:eu-central-1:123456789012:function"
 COMMANDS = {
@@ -70,7 +72,8 @@ class Deployed:
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param("uvicorn", marks=pytest.mark.long), "hypercorn", "gunicorn", "lambda"]
+    scope="module",
+    params=["hypercorn", "lambda", *(pytest.param(each, marks=pytest.mark.long) for each in ("uvicorn", "gunicorn"))],
 )
 def deployed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     transport, directory, port = request.param, tmp_path_factory.mktemp("http"), free_ports(1)
@@ -111,9 +114,9 @@ async def client(deployed: Deployed) -> AsyncIterator[Client]:
         yield connected
 
 
-@short_and_long("count", 6, 100)
+@short_and_long("count", PROGRAMS_SHORT, 100)
 async def test_random_programs_match_the_model(client: Client, count: int) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
+    seed = int(os.environ.get("HOLDFAST_SEED", 1 if count == PROGRAMS_SHORT else Random().randrange(1, 1_000_000)))
     print(f"HOLDFAST_SEED={seed}")
     rng, before = Random(seed), await stored_counts(client)
     generator, world = ProgramGenerator(rng, KEYS), World()

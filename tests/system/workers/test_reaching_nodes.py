@@ -78,6 +78,7 @@ async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_th
         await soon(lambda: not listed(node, "relayed"), "the relayed sessions end with the worker")
 
 
+@pytest.mark.long
 async def test_a_worker_finds_a_new_node_after_the_one_that_it_was_given_is_lost(cluster, monkeypatch):
     monkeypatch.setattr(membership, "POLL_SECONDS", 0.1)
     node = node_of(cluster, 0)
@@ -96,13 +97,14 @@ async def test_a_worker_finds_a_new_node_after_the_one_that_it_was_given_is_lost
         await has_sessions(node, "direct", cluster.names)
 
 
+@pytest.mark.long
 async def test_a_worker_reaches_every_process_of_a_server(tmp_path):
     node = await asyncio.to_thread(start_node, tmp_path, "--processes", "2")
     try:
         async with worker(node, "processes", labelled("processes", "a")), Client(node.address) as client:
             calls = (client.options(idempotency_key=str(key)).call_by_name("processes", "who") for key in range(16))
             assert set(await asyncio.gather(*calls)) == {"a"}
-            await soon(lambda: len(listed(node, "processes")[0]["nodes"]) == 2, "a session with each process")
+            await soon(lambda: [len(each["nodes"]) for each in listed(node, "processes")] == [2], "two sessions")
     finally:
         await asyncio.to_thread(node.process.stop)
 

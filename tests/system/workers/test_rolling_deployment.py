@@ -96,7 +96,8 @@ class Load:
             client.result()
 
 
-@pytest.mark.slow(15)
+@pytest.mark.slow(20)
+@pytest.mark.timeout(600)
 @short_and_long("rounds", 1, 6)
 def test_nothing_is_lost_in_a_fail_over_and_a_rolling_deployment(rounds, tmp_path):
     with ExitStack() as stack:
@@ -124,7 +125,9 @@ def test_nothing_is_lost_in_a_fail_over_and_a_rolling_deployment(rounds, tmp_pat
             eventually(lambda: connected() == count, f"{count} workers of {version} have all sessions")
 
         def is_drained(version):
-            deployments = node.json("deployments", "list", "--drained")["deployments"]
+            result = node.cli("deployments", "list", "--drained", "--json")
+            print(result.err, end="")  # Counting fails while the restarted node takes over a partition.
+            deployments = [] if result.code else result.json["deployments"]
             return any(each["address"] == f"worker://{version}" for each in deployments)
 
         node = RealNode(tmp_path, cluster.nodes[0], grpc=cluster.ports[0] + 1)

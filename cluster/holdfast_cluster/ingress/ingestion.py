@@ -60,7 +60,7 @@ class IngestStream:
         self._has_capacity = asyncio.Event()
         self._ended = False  # no more is read
         self._refusal: IngressError | None = None
-        self._cut_off = False
+        self._is_unreachable = False
 
     def end(self) -> None:
         """Stop reading, because the node is stopping."""
@@ -73,7 +73,7 @@ class IngestStream:
         reader = asyncio.get_running_loop().create_task(self._read(context))
         reader.add_done_callback(lambda _: self._changed.set())
         try:
-            while not self._cut_off and (
+            while not self._is_unreachable and (
                 self._open or self._acknowledged < self._durable or not (reader.done() or self._ended)
             ):
                 await self._changed.wait()
@@ -154,8 +154,8 @@ class IngestStream:
             self._ingress.courier,
             lambda after: [ingest for sequence, (ingest, _) in pending.items() if sequence > after],
             window_max=self._ingress.options.stream_requests_max,
-            on_durable=lambda sequence: self._is_durable(sequence - 1, pending.pop(sequence)[1]),
-            on_failure=lambda: self._not_delivered(partition),
+            on_durable=lambda sequence: self._on_durable(sequence - 1, pending.pop(sequence)[1]),
+            on_failure=lambda: self._on_delivery_failed(partition),
         )
         return sender
 
@@ -173,15 +173,15 @@ class IngestStream:
         )
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 
-    def _not_delivered(self, partition: int) -> None:
+    def _on_delivery_failed(self, partition: int) -> None:
         """End the stream if the partition is stranded, so that the client resends to another node; otherwise retry."""
         try:
             self._ingress.check_reachable(partition)
         except IngressError as error:
-            self._refusal, self._cut_off = error, True
+            self._refusal, self._is_unreachable = error, True
             self._changed.set()
 
-    def _is_durable(self, offset: int, size: int) -> None:
+    def _on_durable(self, offset: int, size: int) -> None:
         self._open[offset] = True
         self._open_bytes -= size
         while self._open and self._open[first := next(iter(self._open))]:

@@ -83,7 +83,7 @@ class Attention:
 
     def troubles(self) -> list[pb.Trouble]:
         """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
-        found = [*self._unreachable(), *self._of_handlers(), *self._of_sources(), *self._of_schedules()]
+        found = [*self._unreachable(), *self._handler_troubles(), *self._source_troubles(), *self._schedule_troubles()]
         found += self._paused_partitions()
         found += self._overloaded()
         for trouble in found:
@@ -128,12 +128,12 @@ class Attention:
         for service, each in self._node.admission.overloaded():
             yield pb.Trouble(kind=pb.Trouble.OVERLOADED, service=service, since_ms=each.since_ms, reason=each.reason)
 
-    def _of_sources(self) -> Iterator[pb.Trouble]:
+    def _source_troubles(self) -> Iterator[pb.Trouble]:
         for source in self.sources():
             if kind := _SOURCE_KINDS.get(source.status):
                 yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
 
-    def _of_handlers(self) -> Iterator[pb.Trouble]:
+    def _handler_troubles(self) -> Iterator[pb.Trouble]:
         stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
         for partition, stalled in self._node.stalled.items():
             for name, of_handler in stalled.handlers.items():
@@ -148,18 +148,20 @@ class Attention:
             paused = [(partition, each.paused) for partition, each in found if each.paused]
             if paused:
                 yield self._stalled(pb.Trouble.PAUSED, name, paused)
-            long = [(partition, each.failing_persistently) for partition, each in found if each.failing_persistently]
+            persistent = [
+                (partition, each.failing_persistently) for partition, each in found if each.failing_persistently
+            ]
             attempts = failing.get(name)
-            under_way = sum(len(each.failing) + len(each.failing_persistently) for _, each in found)
-            if attempts is not None and (under_way or (not paused and _is_recent(attempts.failing_since_ms))):
-                trouble = self._stalled(pb.Trouble.FAILING, name, long)
-                trouble.invocations, trouble.since_ms = under_way, attempts.failing_since_ms
+            failing_count = sum(len(each.failing) + len(each.failing_persistently) for _, each in found)
+            if attempts is not None and (failing_count or (not paused and _is_recent(attempts.failing_since_ms))):
+                trouble = self._stalled(pb.Trouble.FAILING, name, persistent)
+                trouble.invocations, trouble.since_ms = failing_count, attempts.failing_since_ms
                 trouble.reason = attempts.last_failure
                 yield trouble
-            elif long:
-                yield self._stalled(pb.Trouble.BACKING_OFF, name, long)
+            elif persistent:
+                yield self._stalled(pb.Trouble.BACKING_OFF, name, persistent)
 
-    def _of_schedules(self) -> Iterable[pb.Trouble]:
+    def _schedule_troubles(self) -> Iterable[pb.Trouble]:
         """Return one trouble for each condition and handler, because a handler may have a schedule per customer."""
         found: dict[Key, pb.Trouble] = {}
         for stalled in self._node.stalled.values():

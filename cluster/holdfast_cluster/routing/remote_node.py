@@ -69,7 +69,7 @@ class RemoteNode(RequestHolder):
         self._asked: dict[int, Request] = {}
         self._sent: dict[int, PendingDelivery] = {}
         self._last_number = 0
-        self._epochs: dict[PartitionPair, int] = {}
+        self._epochs: dict[PartitionPair, int] = {}  # the number of failed deliveries so far; see `Delivery`
         self._forwarded: dict[int, ForwardedRequest] = {}
         self._broken: dict[PartitionPair, int] = {}  # the latest epoch in which a delivery failed here
         self._outgoing: deque[bytes] = deque()

@@ -383,7 +383,7 @@ def test_a_malformed_request_is_an_invalid_argument(channel: grpc.Channel, metho
     send = channel.unary_unary(f"/holdfast.{method}")
     assert refused(lambda: send(b"\xff" * 20, timeout=SECONDS)) == (
         S.INVALID_ARGUMENT,
-        f"the request is no protobuf message of holdfast.{method}",
+        f"the request is not a valid message for holdfast.{method}",
     )
 
 

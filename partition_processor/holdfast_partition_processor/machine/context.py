@@ -1,4 +1,7 @@
-"""The context in which the commands of one log entry are applied."""
+"""`ApplyContext`, the first argument of every function of the state machine.
+
+Through it, a command reads and writes the partition's tables, sets timers, sends messages and requests actions.
+"""
 
 from __future__ import annotations
 
@@ -51,11 +54,12 @@ class ApplyContext:
         self.actions: list[Action] = []
         self.queue: deque[Message | Effects] = deque()
         self.freed: dict[bytes, None] = {}
-        """The ids of limits that may be able to grant a permit to a waiter; see `permits.serve`."""
+        """The ids of limits that may be able to grant a permit to a waiter; see `permits.serve_freed_limits`."""
         self.limit_rules: RuleBook | None = None
         """The rules in the partition's tables; None until an entry of format 3 has brought them."""
 
     def reply(self, request: int, outcome: Outcome, detail: str = "") -> None:
+        """Add a `Reply` action for the command with correlation number ``request``, unless that is 0."""
         if request:
             self.actions.append(Reply(request, outcome, detail))
 
@@ -77,6 +81,7 @@ class ApplyContext:
             self.send(InvocationResponse(sink, completion(sink.completion_id, value, failure)))
 
     def set_timer(self, due_ms: int, timer: bytes) -> None:
+        """Store a timer's row, and request that the leader fires it at ``due_ms``. `tables.timer` builds ``timer``."""
         if not 0 <= due_ms <= t.TIME_MS_MAX:
             due_ms = t.clamp_time(due_ms)
         self.storage.put(t.TIMERS, b"", due_ms.to_bytes(8, "big") + timer, b"")  # `timer_key`

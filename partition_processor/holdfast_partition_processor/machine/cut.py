@@ -1,4 +1,4 @@
-"""Finds the latest consistent cut of all partitions' logs, by replaying them from snapshots.
+"""Finds the latest consistent cut of all partitions' logs, at which a restore from a backup stops replaying them.
 
 Partitions share no instant, and the clocks of their leaders differ, so a cut by timestamp alone can include an effect
 without its cause. The target would then have a message that its source has not sent: the source sends it again under
@@ -32,7 +32,7 @@ _PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.RestartInvocation)
 
 
 class Replay:
-    """One partition on its way from a snapshot to the cut."""
+    """The replay of one partition's log, from a snapshot up to the cut."""
 
     def __init__(
         self,
@@ -125,14 +125,17 @@ def _unmet_dependency(replays: Sequence[Replay], replay: Replay, batch: c.Batch)
 
 
 def _sent(source: Replay) -> int:
+    """Return the number of the last message that ``source`` has put into its outbox."""
     return source.storage.get(t.META, b"", b"outbox") or 0
 
 
 def _received(target: Replay, source: int) -> int:
+    """Return the number of the last message from partition ``source`` that ``target`` has applied."""
     return target.storage.get(t.DEDUP, b"", source.to_bytes(2, "big")) or 0
 
 
 def _was_registered(replays: Sequence[Replay], deployment: str) -> bool:
+    """Return whether partition 0 has the deployment, or had it and removed it."""
     catalog = replays[CATALOG_PARTITION].storage
     return (
         catalog.get(t.DEPLOYMENTS, b"", deployment.encode()) is not None

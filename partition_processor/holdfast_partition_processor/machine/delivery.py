@@ -24,6 +24,7 @@ PRODUCER_BYTES = 16
 
 
 def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
+    """Queue the enclosed message for applying, unless it is a duplicate or its source is malformed."""
     source = command.source
     if isinstance(source, int):
         if not 0 <= source < PARTITIONS_MAX:
@@ -38,6 +39,7 @@ def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
 
 
 def apply_outbox_shipped(context: ApplyContext, command: c.OutboxShipped) -> None:
+    """Delete the outbox messages that the target partition has in its log."""
     if not 0 <= command.target < PARTITIONS_MAX:
         return
     group = command.target.to_bytes(2, "big")

@@ -1,4 +1,7 @@
-"""Applies changes of the catalog to the rows of partition 0, from which every node builds its `Catalog`."""
+"""Applies the commands that change the catalog: deployments, service options, limit rules and documents.
+
+These rows exist only in partition 0. Every node builds its in-memory `Catalog` from them.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ def read_catalog_rows(storage: Storage) -> CatalogRows:
 
 
 def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None:
+    """Store a deployment and number its services' revisions. Reply CONFLICT if another one has its address."""
     if not _check_partition(context, command.request):
         return
     deployment = command.deployment
@@ -55,6 +59,7 @@ def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None
 
 
 def apply_configure(context: ApplyContext, command: c.ConfigureService) -> None:
+    """Store the operators' options for a service or handler, or delete them if they are empty."""
     if not _check_partition(context, command.request):
         return
     if command.options == c.HandlerOptions():
@@ -80,6 +85,7 @@ def apply_put_document(context: ApplyContext, command: c.PutDocument) -> None:
 
 
 def apply_set_limit_rule(context: ApplyContext, command: c.SetLimitRule) -> None:
+    """Store or delete a limit rule. The reply's detail is the rule's previous version, also on CONFLICT."""
     if not _check_partition(context, command.request):
         return
     name = command.pattern.encode()
@@ -98,6 +104,7 @@ def apply_set_limit_rule(context: ApplyContext, command: c.SetLimitRule) -> None
 
 
 def _check_partition(context: ApplyContext, request: int) -> bool:
+    """Return whether this is the catalog's partition. If it is not, reply INVALID."""
     if context.partition == CATALOG_PARTITION:
         return True
     context.reply(request, Outcome.INVALID, f"deployments are in partition {CATALOG_PARTITION}")
@@ -105,6 +112,7 @@ def _check_partition(context: ApplyContext, request: int) -> bool:
 
 
 def apply_remove(context: ApplyContext, command: c.RemoveDeployment) -> None:
+    """Delete a deployment, and update the schedules that its services declared."""
     registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
     if command.id not in {row.id for row in registered}:
         context.reply(command.request, Outcome.NOT_FOUND)

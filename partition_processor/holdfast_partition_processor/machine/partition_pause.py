@@ -1,4 +1,7 @@
-"""Applies the pause and the resumption of a whole partition; see `model.pause`."""
+"""Applies an operator's command to pause or resume a whole partition.
+
+The leader of a paused partition starts no attempts and fires no timers; see `model.pause`.
+"""
 
 from __future__ import annotations
 

@@ -51,6 +51,8 @@ class ForgottenMessages(msgspec.Struct, frozen=True):
 
 
 class Repairs(msgspec.Struct, frozen=True):
+    """The report of `repair`: the inconsistencies that it found, for the operator."""
+
     lost: list[LostMessages]
     forgotten: list[ForgottenMessages]
     uncounted: list[int]
@@ -105,6 +107,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
 
 
 def _received(target: t.TableReader, source: int) -> int:
+    """Return the number of the last message from partition ``source`` that ``target`` has applied."""
     return target.get(t.DEDUP, b"", source.to_bytes(2, "big")) or 0
 
 

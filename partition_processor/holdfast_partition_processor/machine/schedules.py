@@ -46,6 +46,7 @@ _NUMBER_MAX = 2**32 - 1
 
 
 def apply_put_schedule(context: ApplyContext, command: c.PutSchedule) -> None:
+    """Create a schedule or replace its spec. Its timer fires at once, so that the leader computes the due times."""
     if len(command.id) != INVOCATION_ID_BYTES:
         context.reply(command.request, Outcome.INVALID, f"the id of a schedule has {INVOCATION_ID_BYTES} bytes")
         return
@@ -98,6 +99,7 @@ def apply_pause_schedule(context: ApplyContext, command: c.PauseSchedule) -> Non
 
 
 def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> None:
+    """Handle the due times that the leader computed and set the next timer, unless the schedule has changed since."""
     row = _load(context, command.id)
     if row is None or row.version != command.version or not row.wake_ms or row.wake_ms != command.woke_ms:
         return
@@ -115,6 +117,7 @@ def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> Non
 
 
 def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
+    """Start or queue a manual run or a backfill. Reply DONE if a run started, and APPENDED if all of them wait."""
     row = _load(context, command.id)
     if row is None:
         context.reply(command.request, Outcome.NOT_FOUND)
@@ -141,6 +144,7 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
 
 
 def run_ended(context: ApplyContext, command: c.InvocationResponse) -> None:
+    """Record the result of a run in its schedule, and start the next queued run."""
     sink = command.sink
     row = _load(context, sink.caller)
     if row is None or sink.incarnation != row.incarnation:
@@ -224,6 +228,7 @@ def _has_backlog(row: Schedule) -> bool:
 
 
 def _skip(context: ApplyContext, row: Schedule, count: int = 1) -> Schedule:
+    """Return the row with ``count`` more skipped runs."""
     if not count:
         return row
     return replace(row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= 3 else 0)
@@ -254,6 +259,7 @@ def _start_next_queued(context: ApplyContext, row: Schedule) -> Schedule:
 
 
 def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
+    """Send the `Invoke` for the run that is due at ``due_ms``, and return the schedule's new row."""
     spec, call, text = row.spec, row.call or c.ResolvedCall(row.spec.target), format_due_time(due_ms)
     target = replace(call.target, key=spec.target.key and spec.target.key.replace(DUE, text))
     idempotency_key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"{spec.name} {text}"

@@ -35,7 +35,10 @@ class AbortAttempt(msgspec.Struct, frozen=True):
 
 
 class InboxInterrupted(msgspec.Struct, frozen=True, gc=False):
-    """Discard the speculative attempts of the calls that are queued on this object: `apply` will ignore them."""
+    """Discard the speculative attempts of the calls that are queued on a virtual object: `apply` will ignore them.
+
+    ``group`` identifies the object; see `tables.object_group`.
+    """
 
     group: bytes
 
@@ -150,7 +153,11 @@ class DetachedStepsKilled(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(Enum):
-    """The result of a command, as reported in a `Reply`."""
+    """The result of a command, as reported in a `Reply`.
+
+    DONE means that the command took full effect. APPENDED means that it was recorded and takes effect later, as when a
+    running handler is cancelled. GONE means that the journal that the command needs has been purged.
+    """
 
     ACCEPTED = "accepted"
     PREVIOUSLY_ACCEPTED = "previously accepted"
@@ -182,7 +189,7 @@ class SetTimer(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ship(msgspec.Struct, frozen=True):
-    """A message was put into the outbox."""
+    """Send a new outbox message to partition ``target``. ``sequence`` is its number in the outbox."""
 
     target: int
     sequence: int

@@ -1,4 +1,7 @@
-"""Counters of invocations and attempts: plain numbers that are read when metrics are collected."""
+"""Counters of a node's commands, invocations and attempts.
+
+Partition processors and invokers increment these plain numbers, and the node reads them when metrics are collected.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +61,7 @@ class PartitionCounts:
         """Runs of schedules while this node led, by service, handler and outcome."""
 
     def waited(self, service: str, waited_ms: int) -> None:
+        """Record that an invocation of ``service`` waited ``waited_ms`` for its permits."""
         found = self.limit_waits.get(service)
         if found is None:
             found = self.limit_waits[service] = LatencyCounts()
@@ -99,6 +103,7 @@ class AttemptCounts:
         """Called for each failed attempt."""
 
     def of(self, target: Target) -> HandlerAttempts:
+        """Return the counters of the target's handler, creating them on first use."""
         name = target.service, target.handler
         found = self.handlers.get(name)
         if found is None:

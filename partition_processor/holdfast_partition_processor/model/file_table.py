@@ -1,4 +1,7 @@
-"""The interface through which the store reads a table from its file, independent of the layout of the rows."""
+"""The interface through which a partition's store reads one table from its LMDB file.
+
+It hides how the rows are laid out in the file. A row's key has two parts, ``group`` and ``sub``; see `model.tables`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,8 @@ class FileTable(Protocol):
     A callable ``reader`` returns the current transaction, which may be replaced between two steps of an iteration.
     """
 
-    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None: ...
+    def get(self, reader: Any, group: bytes, sub: bytes) -> Any | None:
+        """Return the decoded row with this key, or None if the file has none."""
 
     def page(
         self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int

@@ -20,7 +20,7 @@ PERIOD_MS_MAX = 31 * 86_400_000
 UNLIMITED_AT_ONCE, UNLIMITED_RATE = AT_ONCE_MAX, (RATE_MAX, 1)
 """The concurrency, and the rate with its period, by which an operator's rule lifts what the code declares."""
 UNLIMITED = "unlimited"
-"""How operators write either of those."""
+"""The word with which operators write UNLIMITED_AT_ONCE or UNLIMITED_RATE."""
 NAME_CHARACTERS_MAX = 256
 """Longer names of limits are truncated."""
 SCOPE = "@"
@@ -50,6 +50,7 @@ class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_none(self) -> bool:
+        """Whether the limit restricts neither concurrency nor rate."""
         return self.at_once is None and not self.has_rate
 
     def overridden_by(self, rule: Limit) -> Limit:
@@ -107,6 +108,7 @@ class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def limit(self) -> Limit:
+        """The numbers in effect: the operators' if a rule matches, and otherwise the declared ones."""
         return self.declared if self.rule is None else self.rule
 
 
@@ -141,11 +143,12 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: int = 0  # The sequence number of the most recent waiter.
     rounds: tuple[int, ...] = ()  # For each priority, the round that was served last.
     starts: tuple[tuple[int, int], ...] = ()  # Recent starts as (expiry time, count); see `machine.limits.rate`.
-    paced_us: int = 0
+    paced_us: int = 0  # With a burst size, the time until which evenly spaced starts are used up, in microseconds.
     wake_ms: int = 0  # The due time of the limit's timer; 0 if it has none.
 
     @property
     def limit(self) -> Limit:
+        """The numbers in effect: the operators' if a rule matches, and otherwise the declared ones."""
         return self.declared if self.rule is None else self.rule
 
 

@@ -1,4 +1,7 @@
-"""Decodes the body of a frame from an endpoint, and limits the length of the names in it."""
+"""Helpers for validating the frames that an endpoint sends: decoding a body, and limiting the length of names.
+
+`machine.journal.validation` applies them to each type of frame.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The rows that tie a partition's tables to one history of its cluster, which a backup relies on.
+"""The rows of a partition that only backup, restore and recovery need.
 
-A restore or a recovery starts a new history: the same log indexes then hold other entries.
+They record which outbox messages and deployments were deleted, and the name of the backup archive. A *history* is one
+continuous run of a cluster's logs. A restore or a recovery starts a new one, in which the same log indexes hold other
+entries, so it must not write to the old archive.
 """
 
 from __future__ import annotations

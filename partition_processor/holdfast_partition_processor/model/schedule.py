@@ -84,6 +84,7 @@ def format_due_time(due_ms: int) -> str:
 
 
 def recurrence_of(spec: ScheduleSpec) -> Recurrence:
+    """Return the time fields of ``spec`` as a `Recurrence`, which computes the due times."""
     return Recurrence(spec.cron, spec.every_ms, spec.time_zone, spec.start_ms, spec.end_ms)
 
 

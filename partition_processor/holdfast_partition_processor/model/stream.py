@@ -65,4 +65,5 @@ class StreamPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def size_of(values: tuple[bytes, ...]) -> int:
+    """Return the bytes that these items count toward STREAM_BYTES_MAX."""
     return sum(map(len, values)) + ITEM_OVERHEAD_BYTES * len(values)

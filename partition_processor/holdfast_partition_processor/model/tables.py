@@ -205,7 +205,8 @@ class TablesDigest(msgspec.Struct, frozen=True):
 class TableReader(Protocol):
     """Read access to rows by table, group and sub key."""
 
-    def get(self, table: Table[V], group: bytes, sub: bytes) -> V | None: ...
+    def get(self, table: Table[V], group: bytes, sub: bytes) -> V | None:
+        """Return the row with this key, or None if there is none."""
 
     def scan(
         self, table: Table[V], group: bytes, start: bytes = b"", limit: int | None = None
@@ -222,12 +223,14 @@ class TableReader(Protocol):
 class Storage(TableReader, Protocol):
     """Read and write access to the tables. Rows are immutable: to change one, `put` a new value."""
 
-    def put(self, table: Table[V], group: bytes, sub: bytes, row: V) -> None: ...
+    def put(self, table: Table[V], group: bytes, sub: bytes, row: V) -> None:
+        """Insert a row, or replace the one with this key."""
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         """Delete a row, if it exists."""
 
-    def delete_group(self, table: Table[Any], group: bytes) -> None: ...
+    def delete_group(self, table: Table[Any], group: bytes) -> None:
+        """Delete all rows of a group."""
 
 
 def sortable_id(invocation_id: bytes) -> bytes:
@@ -260,6 +263,7 @@ def attribute_group(name: str, text: str) -> bytes:
 
 
 def key_of_group(service: str, group: bytes) -> str:
+    """Return the object's key from a group that `object_group` built for ``service``."""
     return group[len(service_prefix(service)) :].decode()
 
 

@@ -134,6 +134,8 @@ Attributes = tuple[tuple[str, str | int], ...]
 
 
 class SpanEvent(msgspec.Struct, frozen=True, gc=False):
+    """A named point in time within a span."""
+
     at_ns: int
     name: str
     attributes: Attributes = ()

@@ -56,11 +56,13 @@ def set_attributes(context: ApplyContext, update: InvocationUpdate, message: pb.
 
 
 def add_to_index(context: ApplyContext, row: Invocation) -> None:
+    """Add a row to ATTRIBUTES for each attribute of the invocation."""
     for group in _groups(row.attributes):
         context.storage.put(t.ATTRIBUTES, group, t.sortable_id(row.id), b"")
 
 
 def remove_from_index(context: ApplyContext, row: Invocation) -> None:
+    """Delete the invocation's rows from ATTRIBUTES."""
     for group in _groups(row.attributes):
         context.storage.delete(t.ATTRIBUTES, group, t.sortable_id(row.id))
 

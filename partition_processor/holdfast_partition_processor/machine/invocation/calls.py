@@ -26,6 +26,7 @@ DUPLICATE_REQUEST = "sent again"
 
 
 def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
+    """Create the invocation or, if its id is in use, attach the caller to the existing one or refuse the call."""
     if len(command.id) != INVOCATION_ID_BYTES:
         context.reply(command.request, Outcome.INVALID, f"an invocation id has {INVOCATION_ID_BYTES} bytes")
         return
@@ -69,6 +70,7 @@ def _is_repeated_by_restart(update: InvocationUpdate, command: c.Invoke) -> bool
 
 
 def _has_unique_id(update: InvocationUpdate) -> bool:
+    """Return whether the invocation's id was generated, rather than hashed from a workflow or idempotency key."""
     return update.row.idempotency_key is None and not retention.is_workflow(update.row)
 
 
@@ -118,6 +120,7 @@ def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, 
 def _attach_to_existing(
     context: ApplyContext, update: InvocationUpdate, command: c.Invoke, outcome: Outcome, detail: str = ""
 ) -> None:
+    """Reply with ``outcome``, and arrange for the caller to receive the existing invocation's result."""
     context.reply(command.request, outcome, detail)
     if command.sink is not None:
         _subscribe(context, update, command.sink)
@@ -126,6 +129,7 @@ def _attach_to_existing(
 
 
 def apply_attach(context: ApplyContext, command: c.Attach) -> None:
+    """Send an invocation's result to the command's sink, now or on completion; see `Attach`."""
     update = load(context, command.id)
     if update is None:
         context.respond(command.sink, None, NOT_FOUND if command.wait or command.must_exist else None)

@@ -1,6 +1,7 @@
-"""The transitions of an invocation: start, suspend, retry, pause, complete, and the effects of its timers.
+"""The state machine's transitions of an invocation: start, suspend, retry, pause, complete, and fire its timers.
 
-`model.invocation` has the diagram of the statuses.
+`model.invocation` has the diagram of the statuses. A ``changes`` argument holds further fields of the invocation's row,
+which are saved with the transition.
 """
 
 from __future__ import annotations
@@ -152,7 +153,10 @@ def _is_resumed_retry(context: ApplyContext, row: Invocation) -> bool:
 
 
 def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bool, **changes: Any) -> None:
-    """Start an attempt of an invocation that holds no permits, under the limits that the current rules name."""
+    """Start an attempt of an invocation that holds no permits, under the limits that the current rules name.
+
+    ``counts`` is whether the start counts toward rate limits.
+    """
     if (flow := changed_flow(context.limit_rules, context.storage, update.row)) is not None:
         update.row = replace(update.row, flow=flow)
     row = update.row
@@ -195,6 +199,7 @@ def _start_if_permitted(context: ApplyContext, update: InvocationUpdate, flow: F
 
 
 def _start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
+    """Save the invocation as INVOKED with the next attempt number, and request that attempt. It holds its permits."""
     if update.row.status is Status.LIMITED:
         context.actions.append(LimitWaited(update.row.target.service, context.now_ms - update.row.status_ms))
     attempt = update.row.attempt + 1
@@ -385,6 +390,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
 
 
 def _may_have_detached_steps(context: ApplyContext, update: InvocationUpdate) -> bool:
+    """Return whether the app may still be running steps of the last attempt, which lost its session."""
     last = update.row.last_failure
     is_recent = last is not None and last.related_index < 0 and context.now_ms < last.at_ms + DETACHED_STEP_MS
     return is_recent and retained_permits.has_open_step(context, update)
@@ -432,6 +438,7 @@ def _drop_retry(context: ApplyContext, row: Invocation) -> None:
 
 
 def drop_sleeps(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Delete the timers of all sleeps in the invocation's journal."""
     for _, frame in context.storage.scan(t.JOURNAL, update.sub):
         if int.from_bytes(frame.raw[:2], "big") == MessageType.SLEEP:
             sleep = pb.SleepCommandMessage.FromString(frame.raw[HEADER_BYTES:])

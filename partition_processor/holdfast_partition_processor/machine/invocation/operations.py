@@ -73,6 +73,7 @@ def apply_pause(context: ApplyContext, command: c.PauseInvocation) -> None:
 
 
 def _pause(context: ApplyContext, update: InvocationUpdate) -> Outcome:
+    """Pause the invocation, or ask its running attempt to suspend. Return the outcome for the operator."""
     match update.row.status:
         case Status.SCHEDULED | Status.INBOXED:
             return Outcome.NOT_STARTED
@@ -103,6 +104,7 @@ def apply_resume(context: ApplyContext, command: c.ResumeInvocation) -> None:
 
 
 def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) -> Outcome:
+    """Resume the invocation, on ``deployment`` unless that is empty. Return the outcome for the operator."""
     match update.row.status:
         case Status.SCHEDULED | Status.INBOXED:
             return Outcome.NOT_STARTED

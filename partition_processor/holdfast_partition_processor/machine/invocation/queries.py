@@ -78,6 +78,7 @@ def callee_notification(number: int, callee: bytes) -> bytes:
 
 @lru_cache(maxsize=1_024)
 def _before_callee(number: int) -> bytes:
+    """Return the bytes of a callee notification that precede the callee's id."""
     text = encode_invocation_id(bytes(INVOCATION_ID_BYTES))
     return pb.Notification(completion_id=number, invocation_id=text).SerializeToString().removesuffix(text.encode())
 
@@ -99,6 +100,7 @@ def callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
 
 
 def _callee_in(frame: bytes) -> bytes | None:
+    """Return the callee's id if the journal frame is a callee notification, or else None."""
     if HEADER.unpack_from(frame)[0] != MessageType.CALL_INVOCATION_ID_COMPLETION:
         return None
     return decode_invocation_id(pb.Notification.FromString(frame[HEADER_BYTES:]).invocation_id)

@@ -84,6 +84,7 @@ def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
 
 
 def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvocation) -> tuple[Outcome, str] | None:
+    """Return the outcome and detail with which the restart is refused, or None if it is allowed."""
     row = old.row
     if row.status is not Status.COMPLETED:
         return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
@@ -154,6 +155,7 @@ def _copy_entries(
     keep_through: int,
     calls: Mapping[int, c.ResolvedCall],
 ) -> None:
+    """Copy the journal entries after the input, and arrange for every copied command to get its result."""
     open_commands: dict[int, Message] = {}  # The commands without a result, by completion id.
     for _, frame in context.storage.scan(t.JOURNAL, old.sub, _INDEX_1, keep_through):
         code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]

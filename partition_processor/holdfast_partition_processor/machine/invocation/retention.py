@@ -32,6 +32,7 @@ WORKFLOW_PURGED = Failure(410, "the workflow was purged before this promise was 
 
 
 def is_retained(row: Invocation) -> bool:
+    """Return whether any of the invocation's rows remain after it completes."""
     return retention_ms(row) > 0
 
 
@@ -77,10 +78,12 @@ def may_be_called_again(row: Invocation) -> bool:
 
 
 def completion_due_ms(row: Invocation) -> int:
+    """Return the time at which the completion retention ends."""
     return t.clamp_time(row.completed_ms + max(row.completion_retention_ms, 0))
 
 
 def journal_due_ms(row: Invocation) -> int:
+    """Return the time at which the journal retention ends."""
     return t.clamp_time(row.completed_ms + max(row.journal_retention_ms, 0))
 
 

@@ -24,6 +24,7 @@ _CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void()).SerializeToSt
 
 
 def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
+    """Deliver a signal: a cancellation, the result of an awakeable, or a named signal."""
     try:
         notification = pb.Notification.FromString(command.notification)
     except DecodeError as error:
@@ -42,6 +43,7 @@ def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
 
 
 def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_once: bool) -> None:
+    """Deliver a signal that is addressed by index. With ``only_once``, a second one with this ``key`` is dropped."""
     update = _recipient(context, command)
     if update is None:
         return
@@ -74,6 +76,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
 
 
 def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
+    """End an invocation that has not started; otherwise append the cancel signal, and wake the handler to see it."""
     update = _recipient(context, command)
     if update is None:
         return

@@ -21,7 +21,7 @@ FAILED_STEPS_MAX = 1_000
 
 
 def apply_step_report(context: ApplyContext, update: InvocationUpdate, report: ep.StepReport) -> None:
-    """Store a validated report."""
+    """Record a step's failure in the invocation's row, and update its failure counts. ``report`` is validated."""
     if report.resumed:
         _recount(context, update, tuple(replace(record, crashes=0) for record in update.row.failed_steps))
     if report.resumed or not report.step or (report.due_ms and not report.error):
@@ -45,7 +45,10 @@ def apply_step_report(context: ApplyContext, update: InvocationUpdate, report: e
 
 
 def count_crash(context: ApplyContext, update: InvocationUpdate, waiting: tuple[int, ...]) -> None:
-    """Count a failed attempt as an execution of each failed step that was running again. The caller saves the row."""
+    """Count a failed attempt as an execution of each failed step that was running again. The caller saves the row.
+
+    ``waiting`` lists the failed steps whose retry had not started, which are not counted.
+    """
     spared = {*waiting, *(each.step for each in update.row.failed_steps if each.due_ms > context.now_ms)}
     records = (
         each if each.step in spared else replace(each, crashes=each.crashes + 1) for each in update.row.failed_steps

@@ -94,6 +94,7 @@ class InvocationUpdate:
         return self.row.failed_in_steps if self.commands == self.row.commands else 0
 
     def append_command(self, context: ApplyContext, code: int, body: bytes) -> None:
+        """Append a command frame of message type ``code`` to the journal."""
         raw = HEADER.pack(code, 0, len(body)) + body
         context.storage.put(t.JOURNAL, self.sub, self.length.to_bytes(4, "big"), Frame(raw, context.now_ms))
         self.length += 1

@@ -1,4 +1,4 @@
-"""The effect of each journal command.
+"""Applies the journal commands that a handler sends: state, promises, sleeps, calls, signals and its output.
 
 A command is appended to the journal unmodified, and then carried out. If its result is known, it is completed
 immediately. The results of calls, sleeps and pending promises arrive later as notifications.
@@ -78,6 +78,7 @@ def _complete(
     value: bytes | None = None,
     failure: Failure | None = None,
 ) -> None:
+    """Append the completion of the command ``message``, whose message type is ``code``."""
     number = message.result_completion_id
     update.complete(context, completion_of(code), number, completion(number, value, failure))
 
@@ -219,6 +220,7 @@ def _check_call(
 
 
 def _call(context: ApplyContext, update: InvocationUpdate, message: CallMessage, resolved: ResolvedCall) -> None:
+    """Derive the callee's id, append it to the caller's journal, and send the call."""
     number = message.invocation_id_notification_idx
     fresh = derived_fresh_id(update.id, number, update.row.incarnation)
     if context.format > FIRST_FORMAT and number <= LOCAL_CALLS_MAX:
@@ -262,6 +264,7 @@ def _idempotency_key(message: CallMessage, resolved: ResolvedCall) -> str | None
 
 
 def attach(context: ApplyContext, update: InvocationUpdate, message: pb.AttachInvocationCommandMessage) -> None:
+    """Request the result of another invocation, which is delivered to the journal when that one completes."""
     target = attached_id("AttachInvocation", message)
     context.send(Attach(target, _sink(update, M.ATTACH_INVOCATION, message), wait=True))
 

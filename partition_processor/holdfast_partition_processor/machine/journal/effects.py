@@ -42,6 +42,7 @@ _AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.
 
 
 def apply_effects(context: ApplyContext, command: c.Effects) -> None:
+    """Apply an attempt's frames in order, until one ends the attempt or is invalid, and return their credit."""
     update = _current(context, command)
     if update is None and command.interruptions is not None:
         return  # The attempt that replaces a speculative one has the same number, and must not get its credit.
@@ -170,6 +171,7 @@ def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> No
 
 
 def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> None:
+    """Record the failure, and then retry, pause or complete the invocation, as the leader decided."""
     update = _current(context, command)
     if update is None:
         return

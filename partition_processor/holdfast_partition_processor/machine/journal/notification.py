@@ -1,4 +1,8 @@
-"""Encodes Notification frames, which hold completions and signals, and their keys in COMPLETED_COMMANDS."""
+"""Builds the Notification frames of a journal, and their keys in the COMPLETED_COMMANDS table.
+
+A notification is a *completion* (the result of a command, identified by its completion id) or a *signal* (a message
+from outside, identified by index or name). COMPLETED_COMMANDS maps each key to the notification's journal index.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,13 @@ _VALUE_TAG = pb.Notification(value=pb.Value()).SerializeToString()[:1]
 
 
 def failure_of(message: pb.Failure) -> Failure:
+    """Convert a protobuf failure to the stored form."""
     metadata = tuple((item.key, item.value) for item in message.metadata)
     return Failure(message.code or UNKNOWN_FAILURE, message.message, metadata)
 
 
 def failure_message(failure: Failure) -> pb.Failure:
+    """Convert a stored failure to the protobuf form."""
     metadata = [pb.FailureMetadata(key=key, value=value) for key, value in failure.metadata]
     code = failure.code if 0 < failure.code < 2**32 else UNKNOWN_FAILURE
     return pb.Failure(code=code, message=failure.message, metadata=metadata)
@@ -51,6 +57,7 @@ def completion_key(completion_id: int) -> bytes:
 
 
 def is_completion(key: bytes) -> bool:
+    """Return whether a key in COMPLETED_COMMANDS belongs to a completion rather than a signal."""
     return len(key) == COMPLETION_KEY_BYTES
 
 

@@ -1,4 +1,4 @@
-"""Stores the items that a handler and its steps emit. `model.stream` has a diagram.
+"""Stores an invocation's stream: the items that a handler and its steps emit for readers. See `model.stream`.
 
 A replayed handler emits the same items again, with their position, so those already stored are skipped. A step that
 runs again may emit different items, so its frame is flagged and its earlier items are retracted.
@@ -51,6 +51,7 @@ def emit(context: ApplyContext, update: InvocationUpdate, message: ep.Items) -> 
 
 
 def _append(context: ApplyContext, update: InvocationUpdate, stream: StreamState, row: EmittedItems) -> StreamState:
+    """Store items or a rewind marker at the end of the stream, and return the stream's new counters."""
     end, step_offsets = stream.next + (len(row.values) or 1), stream.step_offsets
     if row.step and all(step != row.step for step, _ in step_offsets):
         step_offsets = (*step_offsets, (row.step, stream.next))

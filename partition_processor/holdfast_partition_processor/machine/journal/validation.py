@@ -130,6 +130,7 @@ def _check_complete_awakeable(name: str, message: pb.CompleteAwakeableCommandMes
 
 
 def invocation_id(name: str, text: str) -> bytes:
+    """Decode an invocation id that occurs in the frame ``name``, or raise InvalidFrame."""
     try:
         return decode_invocation_id(text)
     except MalformedIdentifier as error:

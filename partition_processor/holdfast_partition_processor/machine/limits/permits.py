@@ -146,6 +146,7 @@ def send(context: ApplyContext, command: c.LeaveLimit | c.RetainPermit) -> None:
 
 
 def waits_for(row: Invocation, limit: bytes) -> bool:
+    """Return whether the invocation is LIMITED, and the next permit that it needs is one of ``limit``."""
     flow = row.flow
     return (
         row.status is Status.LIMITED
@@ -159,6 +160,7 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
 
 
 def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
+    """Grant a permit to a requester in another partition, or queue the request."""
     if len(command.id) == len(command.requester) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
         context.send(c.LimitTaken(command.requester, command.id, command.step))
 
@@ -181,6 +183,7 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
 
 
 def _state(context: ApplyContext, limit: bytes, use: Use) -> LimitState:
+    """Return the limit's row with its current numbers, creating it from ``use`` if there is none."""
     return _current(context, limit, _merge_use(context.storage.get(t.LIMITS, b"", limit), use))
 
 
@@ -198,6 +201,7 @@ def _merge_use(state: LimitState | None, use: Use) -> LimitState:
 
 
 def apply_leave_limit(context: ApplyContext, command: c.LeaveLimit) -> None:
+    """Release a permit, or remove a waiter from the limit's queue."""
     state = context.storage.get(t.LIMITS, b"", command.id)
     if state is None:
         return
@@ -221,6 +225,7 @@ def apply_retain_permit(context: ApplyContext, command: c.RetainPermit) -> None:
 
 
 def apply_change_limit(context: ApplyContext, command: c.ChangeLimit) -> None:
+    """Update the numbers of a limit that is in use: from the partition's rules, or from the command if it has none."""
     state = context.storage.get(t.LIMITS, b"", command.id)
     if state is None:
         return
@@ -262,6 +267,7 @@ def serve_freed_limits(context: ApplyContext) -> None:
 
 
 def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
+    """Grant permits to the first waiters of one limit. Then set its timer, or delete its row if it is idle."""
     numbers = state.limit
     available = SERVED_PER_PASS_MAX
     if numbers.at_once is not None:

@@ -26,6 +26,7 @@ from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 
 
 def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> None:
+    """Report to the holder if this invocation waits for a permit; otherwise search those that it waits for."""
     update = load(context, command.id)
     if update is None or update.row.status is Status.COMPLETED:
         return
@@ -39,6 +40,7 @@ def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> 
 
 
 def apply_queued_call_found(context: ApplyContext, command: c.QueuedCallFound) -> None:
+    """Ask the holder's attempt to suspend, so that it releases its permits."""
     context.actions.append(YieldPermits(command.id, command.attempt))
 
 
@@ -54,6 +56,7 @@ def _awaited(context: ApplyContext, update: InvocationUpdate) -> list[bytes]:
 
 
 def _awaited_by(context: ApplyContext, update: InvocationUpdate, frame: bytes) -> bytes | None:
+    """Return the invocation that a journal frame calls or attaches to, or None if it awaits no result."""
     code = HEADER.unpack_from(frame)[0]
     if code == MessageType.CALL:
         call = pb.CallCommandMessage.FromString(frame[HEADER_BYTES:])

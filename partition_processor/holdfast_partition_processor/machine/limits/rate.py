@@ -1,4 +1,4 @@
-"""Rate limiting: at most the rate in any window of one period, and at least 95 % of it under load.
+"""Enforces a limit's rate: no window of one period has more starts, and under load at least 95 % of it is used.
 
 Recent starts are counted in slots that are 1/25 of the period long::
 
@@ -51,4 +51,5 @@ def started(state: LimitState, limit: Limit, now_ms: int) -> tuple[tuple[tuple[i
 
 
 def _interval_us(limit: Limit) -> int:
+    """Return the time between two evenly spaced starts, rounded up."""
     return -(-limit.period_ms * 1_000 // limit.rate)

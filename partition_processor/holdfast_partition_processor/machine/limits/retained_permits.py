@@ -69,6 +69,7 @@ def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
 
 
 def _permits(update: InvocationUpdate, step: int) -> tuple[str, ...]:
+    """Return the names of the limits whose permits the invocation and ``step`` hold."""
     own = () if update.row.flow is None else update.row.flow.uses[: update.row.permits_held]
     of_steps = [
         permit.name for permit in update.steps if not permit.waits_since_ms and step in (ALL_STEPS, permit.step)

@@ -1,4 +1,4 @@
-"""The rules that a partition reads whenever it grants a permit.
+"""A partition's copy of the limit rules, which sets each limit's concurrency and rate when a permit is granted.
 
 The leader copies them from its catalog into the log (`UpdateLimitRules`), so `apply` needs nothing but its tables.
 Calls and `LimitState` rows also hold a limit's numbers, with the version of the catalog that they came from. Such a

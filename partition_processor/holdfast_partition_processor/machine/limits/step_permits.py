@@ -95,6 +95,7 @@ def release(context: ApplyContext, update: InvocationUpdate, number: int) -> Non
 
 
 def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None:
+    """Let a waiting step start with its granted permit. Release the permit if the step no longer waits for it."""
     update = load(context, command.id)
     permit = None if update is None else _permit_of(update, command.step)
     if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:

@@ -36,6 +36,7 @@ def self_deadlock(target: Target) -> Failure:
 
 
 def holder(context: ApplyContext, target: Target) -> bytes | None:
+    """Return the id of the invocation that holds the target's object, or None if the object is free."""
     lock = context.storage.get(t.LOCKS, b"", t.object_group(target.service, target.key or ""))
     return None if lock is None else lock.holder
 

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any, cast
 
 VERSION_CHARACTERS_MAX = 128
 _VERSION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+:@/-]*")
 _ADDRESS_PREFIX = "worker://"
+_SCHEMA_ANNOTATIONS = frozenset({"default", "description", "examples"})
+_SCHEMA_SETS = frozenset({"enum", "required"})
+_SCHEMAS_BY_NAME = frozenset({"properties", "$defs"})
 
 DEPLOYMENT_METADATA = "holdfast-deployment"
 WORKER_METADATA = "holdfast-worker"
 NODE_METADATA = "holdfast-node"
 RELAY_METADATA = "holdfast-relay"
+
+JOURNAL_SHAPE_METADATA = "holdfast.journal_shape"
+"""Metadata of a service. Deployments that declare the same value can replay each other's journals of that service, so
+an invocation whose own deployment can't be reached moves to the latest one.
+"""
 
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""
@@ -24,6 +34,34 @@ def check_version(version: str) -> None:
             f"version {version[: VERSION_CHARACTERS_MAX + 1]!r} is invalid: use 1 to {VERSION_CHARACTERS_MAX} letters, "
             "digits and characters of ._+:@/-, starting with a letter or digit, as in shop-1.4.2"
         )
+
+
+def comparable_schema(schema: str) -> str:
+    """Return the part of a JSON schema that identifies a version, which is equal in all processes of the same code.
+
+    Annotations are left out, because a default may be the time of the import or a set in random order, and docstrings
+    depend on Python's version and options.
+    """
+    try:
+        return json.dumps(_without_annotations(json.loads(schema)), sort_keys=True)
+    except (ValueError, RecursionError):
+        return schema
+
+
+def _without_annotations(schema: Any) -> Any:
+    if isinstance(schema, list):
+        return [_without_annotations(each) for each in cast("list[object]", schema)]
+    if not isinstance(schema, dict):
+        return schema
+    bare: dict[str, Any] = {}
+    for keyword, value in cast("dict[str, Any]", schema).items():
+        if keyword in _SCHEMAS_BY_NAME and isinstance(value, dict):
+            bare[keyword] = {name: _without_annotations(each) for name, each in cast("dict[str, Any]", value).items()}
+        elif keyword in _SCHEMA_SETS and isinstance(value, list):
+            bare[keyword] = sorted(map(json.dumps, cast("list[object]", value)))
+        elif keyword not in _SCHEMA_ANNOTATIONS:
+            bare[keyword] = _without_annotations(value)
+    return bare
 
 
 def address_of_version(version: str) -> str:

@@ -69,6 +69,7 @@ def shop(database, tmp_path_factory):
         with SyncClient(address, codec=settings.HOLDFAST_CODEC()) as client:
             yield SimpleNamespace(
                 client=client,
+                worker=site.endpoints[0],
                 node=RealNode(site.directory, site.node, grpc=site.port + 1),
                 services=import_module(f"{PROJECT}.shop.services"),
                 tasks=import_module(f"{PROJECT}.shop.tasks"),
@@ -181,7 +182,7 @@ def test_a_workflow_continues_after_a_database_restart_without_a_failed_step(sho
 
 @pytest.mark.parametrize("handler", ["in_def", "in_async_def", "awaited"])
 def test_the_orm_is_refused_in_a_handler(shop, handler):
-    with pytest.raises(TerminalError, match=r"ctx\.run") as raised:
+    with pytest.raises(TerminalError, match=r"ORM.*ctx\.run") as raised:
         shop.client.call(getattr(shop.services, handler))
     assert "shop/services.py:" in raised.value.message
     assert notes("misuse") == []
@@ -262,6 +263,15 @@ def test_a_task_that_spans_a_database_restart_runs_once(shop, database, tmp_path
     assert (reaches(result, "SUCCESSFUL").return_value, result.attempts) == ("released", 1)
 
 
+def test_a_task_whose_worker_is_replaced_runs_again_on_the_new_version(shop, tmp_path):
+    result = reaches(shop.tasks.wait_for.enqueue(str(tmp_path / "go")), "RUNNING")
+    shop.worker.kill()
+    (tmp_path / "go").touch()
+    shop.worker.environment = {**shop.worker.environment, "HOLDFAST_VERSION": "next"}
+    shop.worker.start()
+    assert reaches(result, "SUCCESSFUL").attempts == 2
+
+
 def test_cancelling_a_running_task_fails_it(shop, tmp_path):
     result = reaches(shop.tasks.wait_for.enqueue(str(tmp_path / "go")), "RUNNING")
     (invocation,) = shop.client.find(task_id=result.id)
@@ -289,11 +299,12 @@ def test_a_task_that_is_cancelled_before_it_starts_fails_at_the_next_check(shop)
     "options",
     [{"RETRIES": 3}, {"RETRY": 3}, {"CONCURRENCY": 0}, {"DATABASE": "x"}, {"RETENTION": "x"}, {"SERVICE": "a b"}],
 )
-def test_invalid_backend_options_are_refused(database, options):
-    from holdfast.django.tasks import Backend
+def test_invalid_backend_options_are_refused_at_the_start(database, options, monkeypatch):
+    from django.apps import apps
 
+    monkeypatch.setitem(settings.TASKS["default"], "OPTIONS", options)
     with pytest.raises(ImproperlyConfigured, match=r"TASKS\['default'\]"):
-        Backend("default", {"OPTIONS": options})
+        apps.get_app_config("holdfast").ready()
 
 
 def test_the_migrations_match_the_models(database):

@@ -58,7 +58,10 @@ def remedy(trouble: pb.Trouble) -> str:
     which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
-            return "start a worker of this or a new version, or return to another: `holdfast workers rollback VERSION`"
+            return (
+                "start a worker of this or a new version, or return to another: `holdfast workers rollback VERSION`; "
+                f"if its services are retired, run `holdfast deployments remove {trouble.deployment_id} --force`"
+            )
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
             waiting = f"--deployment {trouble.deployment_id} --status backing_off --status suspended"
             move = f"holdfast invocations resume {waiting} --on latest"

@@ -21,8 +21,8 @@ from holdfast_partition_processor.catalog.registration import (
     plan_registration,
 )
 from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, replace_declared_schedules
-from holdfast_partition_processor.model.command import Deployment, Service
-from holdfast_proto.workers import address_of_version
+from holdfast_partition_processor.model.command import Deployment, Handler, Service
+from holdfast_proto.workers import address_of_version, comparable_schema
 
 DIFFERENCES_SHOWN_MAX = 5
 
@@ -33,7 +33,8 @@ def plan_version(catalog: Catalog, manifest: Manifest, version: str, id: str, no
     known = catalog.by_address(address)
     if known is None:
         _check_types(catalog, manifest)
-        return plan_registration(catalog, manifest, address, id, now_ms)
+        planned = plan_registration(catalog, manifest, address, id, now_ms)
+        return replace(planned, notes=(*planned.notes, *_dropped_service_notes(catalog, manifest)))
     if differences := list(_differences(known, manifest))[:DIFFERENCES_SHOWN_MAX]:
         raise IncompatibleDeployment(
             f"version {version!r} is registered with other services ({'; '.join(differences)}). Give each app and each "
@@ -53,6 +54,19 @@ def plan_rollback(catalog: Catalog, deployment: Deployment) -> Registration:
 def superseded_services(catalog: Catalog, deployment: Deployment) -> list[str]:
     """Return the services of a registered deployment whose new invocations go to another one."""
     return [each.name for each in deployment.services if catalog.services[each.name].deployment.id != deployment.id]
+
+
+def _dropped_service_notes(catalog: Catalog, manifest: Manifest) -> Iterator[str]:
+    """Yield a note for each deployment that a new version supersedes only in part, so that it can't drain."""
+    offered = {service.name for service in manifest.services}
+    for old_id in sorted({catalog.services[name].deployment.id for name in offered & catalog.services.keys()}):
+        remaining = [name for name, each in catalog.services.items() if each.deployment.id == old_id]
+        if dropped := [name for name in remaining if name not in offered]:
+            yield (
+                f"this version lacks {', '.join(dropped)}, so {old_id} stays the latest of that and runs its "
+                f"schedules; to retire it, run `holdfast deployments remove {old_id} --force` after its invocations "
+                "have finished"
+            )
 
 
 def _check_types(catalog: Catalog, manifest: Manifest) -> None:
@@ -77,15 +91,17 @@ def _differences(known: Deployment, manifest: Manifest) -> Iterator[str]:
         yield from _service_differences(registered[name], offered[name])
 
 
+def _comparable(handler: Handler) -> Handler:
+    rules = [replace(rule, json_schema=comparable_schema(rule.json_schema)) for rule in (handler.input, handler.output)]
+    return replace(handler, documentation="", input=rules[0], output=rules[1])
+
+
 def _service_differences(registered: Service, offered: Service) -> Iterator[str]:
     """Compare two services, except for documentation, which depends on Python's version and options, and for the inputs
     of schedules, which only the worker can decode.
     """
     name = registered.name
-    before, after = (
-        {handler.name: replace(handler, documentation="") for handler in each.handlers}
-        for each in (registered, offered)
-    )
+    before, after = ({item.name: _comparable(item) for item in each.handlers} for each in (registered, offered))
     for handler in sorted(before.keys() | after.keys()):
         if handler not in after:
             yield f"this worker lacks {name}/{handler}"

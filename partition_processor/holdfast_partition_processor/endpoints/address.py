@@ -54,7 +54,8 @@ def normal_address(address: str) -> str:
     match = _HOST_PORT.fullmatch(bare)
     if match is None or not 1 <= int(match[2]) <= PORT_MAX:
         forms = "host:port, grpc://host:port, grpcs://host:port (TLS) or unix:/path with a port of 1 to 65535"
-        raise MalformedAddress(f"endpoint address {address[:200]!r} is not of the form {forms}")
+        urls = "the URL of an ASGI app or another HTTP endpoint starts with http:// or https://"
+        raise MalformedAddress(f"endpoint address {address[:200]!r} is not of the form {forms}; {urls}")
     return SECURE + bare if scheme == SECURE else bare
 
 

@@ -134,7 +134,7 @@ async def discover(
 def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float) -> str:
     if isinstance(error, TimeoutError):
         return f"{target} did not answer within {timeout_s:g} s"
-    others = "" if "/" in target else f" An app with one of Restate's SDKs is registered as http://{target}"
+    others = "" if "/" in target else f" An ASGI app, or one with Restate's SDK, is registered as http://{target}"
     if isinstance(error, OSError) or error.code is Code.UNAVAILABLE:
         reason = error.details if isinstance(error, CallFailed) else describe_os_error(error)
         more = others if "does not speak HTTP/2" in reason else ""

@@ -3,6 +3,8 @@
 Back-offs grow, so an invocation that waited through an outage would wait about as long again after it. Its retry timer
 is therefore fired early. Only the part of the back-off that the outage caused is skipped. The part caused by the
 handler's own failures remains, or a handler that crashes its process would do so again immediately.
+
+An invocation need not wait for its deployment if the latest one declares the same journal shape; it is moved there.
 """
 
 from __future__ import annotations
@@ -12,15 +14,16 @@ from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
-from holdfast_log.types import NotLeader
+from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import TimerFired
+from holdfast_partition_processor.model.command import ResumeInvocation, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 RETRIED_AT_ONCE = 256
 PAUSE_SECONDS = 0.01
@@ -47,6 +50,8 @@ class RetryOnReconnect:
         resolved = self._resolve(row)
         if resolved is None or has_fixed_delay(row):
             return
+        if (successor := self._successor(resolved)) is not None:
+            asyncio.get_running_loop().call_soon(self._move, row, successor)
         address = resolved.deployment.address
         waiting = self._waiting.get(address)
         if waiting is not None:
@@ -95,6 +100,25 @@ class RetryOnReconnect:
                 self._processor.submit(TimerFired(row.next_retry_ms, t.timer(TimerKind.RETRY, row.id, row.attempt)))
             except NotLeader:
                 self.close()
+
+    def _successor(self, pinned: ResolvedHandler) -> str | None:
+        """Return the id of the latest deployment, if it is another one that can replay the handler's journals."""
+        shape = dict(pinned.service.metadata).get(JOURNAL_SHAPE_METADATA)
+        latest = self._catalog().found(pinned.service.name, pinned.handler.name) if shape else None
+        if latest is None or latest.deployment.id == pinned.deployment.id:
+            return None
+        return latest.deployment.id if (JOURNAL_SHAPE_METADATA, shape) in latest.service.metadata else None
+
+    def _move(self, row: Invocation, deployment_id: str) -> None:
+        """Resume the invocation on another deployment, unless it has left its back-off."""
+        if self._closed or self._processor.paused_since_ms is not None or self._processor.invocation(row.id) != row:
+            return
+        try:
+            self._processor.submit(ResumeInvocation(row.id, deployment_id))
+        except NotLeader:
+            self.close()
+        except (Overloaded, LogFull):
+            pass  # The retry timer still runs, and the next failed attempt leads here again.
 
     def _own_back_off_ms(self, row: Invocation) -> int:
         """Return the back-off for the invocation's failures without those that the outage caused."""

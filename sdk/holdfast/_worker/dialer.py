@@ -19,6 +19,8 @@ CONNECT_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 20.0
 KEEPALIVE_TIMEOUT_SECONDS = 10.0
 PAUSE_SECONDS_MIN = 0.1
+_RESOLVER_SCHEME = re.compile(r"^(?:ipv4:|ipv6:|dns:(?:///)?)(?=.*:)")
+"""The prefixes of gRPC's resolvers, which clients accept. A worker needs none, since it dials each address itself."""
 
 
 class Address(NamedTuple):
@@ -32,7 +34,8 @@ def parse_addresses(given: str) -> list[Address]:
     addresses: list[Address] = []
     for name in filter(None, re.split(r"[,;\s]+", text.strip_input(given))):
         try:
-            addresses.append(Address(text.host_port(name), name.lower().startswith(("grpcs://", "https://"))))
+            target = text.host_port(_RESOLVER_SCHEME.sub("", name))
+            addresses.append(Address(target, name.lower().startswith(("grpcs://", "https://"))))
         except text.Unreadable as error:
             raise DefinitionError(f"can't connect to {name!r} (connect=..., HOLDFAST_CONNECT): it {error}") from None
     return addresses

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.workers import comparable_schema
 
 VERSION_DIGITS = 16
 LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
@@ -31,11 +32,13 @@ def default_version(manifest: ep.DiscoverResponse, functions: Iterable[Callable[
 
 
 def _serialized(service: ep.ServiceManifest) -> bytes:
-    """Serialize a service without its documentation, which depends on Python's version and options."""
+    """Serialize a service without the parts that may differ between processes, such as its documentation."""
     bare = ep.ServiceManifest.FromString(service.SerializeToString())
     bare.documentation = ""
     for handler in bare.handlers:
         handler.documentation = ""
+        for payload in (handler.input, handler.output):
+            payload.json_schema = comparable_schema(payload.json_schema)
     return bare.SerializeToString(deterministic=True)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from traceback import walk_tb
 from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
@@ -38,6 +39,11 @@ class DatabaseConnections(Interceptor):
             return await proceed()
         except SynchronousOnlyOperation as error:
             raise _not_durable(raise_location(error)) from error
+        except NotDurable as error:  # The async ORM is refused when it starts a thread.
+            modules = {frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)}
+            if "asgiref.sync" in modules and any(name.startswith("django.db.") for name in modules):
+                raise _not_durable(raise_location(error)) from error
+            raise
 
     async def step(self, step: StepCall, proceed: Proceed) -> Any:
         # Both variables belong to this execution of the step. ThreadSensitiveContext is not used as a context manager,

@@ -16,12 +16,12 @@ TEXT = """export FIRST=one
 # a comment
 
 SPACED = "two words" # another
-SINGLE='a # b'
+SINGLE='a # ${REAL}'
 LINES="a
 b"
 EMPTY=
 REAL=from the file
-URL=db://${REAL}/x?a=b
+URL=db://${REAL}/x?a=${FIRST}
 """
 
 
@@ -37,7 +37,8 @@ def test_variables_are_added_and_the_real_environment_wins(tmp_path: Path, encod
     (tmp_path / ".env").write_bytes(TEXT.replace("\n", line_end).encode(encoding))
     load_env_file(tmp_path / ".env")
     names = ["FIRST", "SPACED", "SINGLE", "LINES", "EMPTY", "REAL", "URL"]
-    assert [os.environ[name] for name in names] == ["one", "two words", "a # b", "a\nb", "", "real", "db://real/x?a=b"]
+    values = ["one", "two words", "a # ${REAL}", "a\nb", "", "real", "db://real/x?a=one"]
+    assert [os.environ[name] for name in names] == values
 
 
 @pytest.mark.parametrize("line", ['KEY="hunter2', "KEY: hunter2", "hunter2", "KEY=hunter2\0", "'A=B'=hunter2"])

@@ -10,7 +10,7 @@ import pytest
 
 from examples.demo.processes import ROOT, free_ports
 from holdfast import Credentials, DefinitionError, Endpoint
-from holdfast._worker.dialer import Dialer
+from holdfast._worker.dialer import Dialer, parse_addresses
 from holdfast_proto import worker_pb2, worker_pb2_grpc
 from tests.cluster.real_node import start_node
 from tests.cluster.security.certificates import Authority
@@ -198,6 +198,19 @@ async def test_a_node_of_the_previous_release_is_reported_as_such(tmp_path, monk
 def test_malformed_options_are_refused_before_connecting(options, named):
     with pytest.raises(DefinitionError, match=named):
         Endpoint([labelled("shop", "a")], **{"connect": "127.0.0.1:1", **options})
+
+
+@pytest.mark.parametrize(
+    ("given", "targets"),
+    [
+        ("ipv4:127.0.0.1:1,127.0.0.2:2", ["127.0.0.1:1", "127.0.0.2:2"]),
+        ("ipv6:[::1]:1,[::1]:2", ["[::1]:1", "[::1]:2"]),
+        ("dns:///nodes:1", ["nodes:1"]),
+        ("dns:1,ipv4:2", ["dns:1", "ipv4:2"]),
+    ],
+)
+def test_a_worker_accepts_the_address_lists_of_clients(given, targets):
+    assert [address.target for address in parse_addresses(given)] == targets
 
 
 def test_a_refused_worker_process_logs_one_error_and_exits_without_having_loaded_grpcio(guarded, tmp_path):

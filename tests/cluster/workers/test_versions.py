@@ -1,9 +1,11 @@
 """Workers of a real node: their versions, draining, and invocations that are left without a worker."""
 
 import asyncio
+import logging
 import os
 import re
 import shlex
+from dataclasses import make_dataclass
 
 import pytest
 
@@ -111,6 +113,34 @@ async def test_a_worker_that_claims_a_version_with_other_services_is_refused(nod
         assert await call(node, "claim/who") == "a"
 
 
+async def test_defaults_that_differ_between_processes_do_not_change_the_version(node):
+    def typed(kind, default):
+        service, order = Service("typed"), make_dataclass("Order", [("default", kind, default)])
+
+        async def place(ctx, order): ...
+
+        place.__annotations__ = {"order": order, "return": None}
+        service.handler(place)
+        return service
+
+    services = typed(float, 1.5), typed(float, 2.5), typed(str, "")
+    first, same, other = (Endpoint([each], connect=node.address).version for each in services)
+    assert first == same != other
+    async with worker(node, first, services[0]), worker(node, first, services[1]):
+        assert "other types" in await refusal(node, first, services[2])
+
+
+async def test_a_version_that_drops_a_service_logs_the_command_that_retires_it(node, caplog):
+    caplog.set_level(logging.INFO, "holdfast")
+    async with worker(node, "drop-1", labelled("stays", "old"), labelled("dropped", "old")):
+        pass
+    async with worker(node, "drop-2", labelled("stays", "new")):
+        (remove,) = re.findall(r"lacks dropped,.*`holdfast (.*)`", caplog.text)
+        await command(node, *shlex.split(remove), "--yes")
+        assert await call(node, "stays/who") == "new"
+        assert "drop-1" not in await command(node, "workers", "list")
+
+
 class Salted:
     """A codec that encodes the same data differently each time."""
 
@@ -178,6 +208,19 @@ async def test_status_shows_invocations_without_a_worker_and_its_command_moves_t
         await command(node, *shlex.split(move), "--yes")
         assert await finishing == await finish(node, suspended) == ["old", "new"]
         await soon(lambda: not troubles_of(node, "left-1"), "the trouble ends")
+
+
+async def test_invocations_without_a_worker_move_to_a_version_with_the_same_journal_shape(node):
+    def shaped(label, shape):
+        return labelled("shape", label, metadata={"holdfast.journal_shape": shape}, **ONE_ATTEMPT)
+
+    async with worker(node, "shape-1", shaped("old", "a")):
+        waiting = await start_waiting(node, "shape")
+    async with worker(node, "shape-2", shaped("other", "b")):
+        finishing = asyncio.create_task(finish(node, waiting))
+        await soon(lambda: [each for each in troubles_of(node, "shape-1") if each["nodes"]], "a failed attempt")
+        async with worker(node, "shape-3", shaped("new", "a")), asyncio.timeout(60):
+            assert await finishing == ["old", "new"]
 
 
 async def test_a_call_waits_for_a_worker_without_using_up_retries_and_goes_to_the_next_version(node):

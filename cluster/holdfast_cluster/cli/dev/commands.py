@@ -38,6 +38,7 @@ def dev(
     crashes. Invocations survive all of that, and stopping this command too: start it again and they continue.
 
     A file .env in the current directory adds variables for the node and the app; those that are set already win.
+    ${NAME} in a value is expanded, except in single quotes.
 
     \b
     Examples:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import os
 from io import StringIO
 from pathlib import Path
 
-from dotenv import load_dotenv
 from dotenv.parser import parse_stream
+from dotenv.variables import parse_variables
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 
@@ -17,6 +18,7 @@ def load_env_file(path: Path) -> None:
     if not path.is_file():  # A directory of this name is a virtual environment.
         return
     text = _read_text(path)
+    variables: dict[str, str] = {}
     for binding in parse_stream(StringIO(text)):
         source = binding.original.string
         is_name_alone = binding.key is not None and binding.value is None
@@ -24,7 +26,16 @@ def load_env_file(path: Path) -> None:
             blank_lines = source[: len(source) - len(source.lstrip())].count("\n")
             line = binding.original.line + blank_lines
             raise CommandFailed(f"{path}, line {line}: expected NAME=value; check its quotes and spaces", USAGE)
-    load_dotenv(stream=StringIO(text), override=False)
+        if binding.key is not None and binding.value is not None:
+            is_literal = source.partition("=")[2].lstrip().startswith("'")  # as in a shell; dotenv would expand it
+            variables[binding.key] = binding.value if is_literal else _expand(binding.value, variables)
+    os.environ.update({**variables, **os.environ})
+
+
+def _expand(value: str, earlier: dict[str, str]) -> str:
+    """Replace each ``${NAME}`` with its value in the environment, or else in the file's earlier lines."""
+    known = {**earlier, **os.environ}
+    return "".join(part.resolve(known) for part in parse_variables(value))
 
 
 def _read_text(path: Path) -> str:

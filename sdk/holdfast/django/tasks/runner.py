@@ -2,6 +2,9 @@
 
 Running a task and storing its outcome are separate steps. So if the database is down when a task ends, only the storing
 is retried.
+
+The journals record only this module's steps, whatever the tasks' code is. The service declares that, so nodes move its
+invocations to the latest version when their own has no worker left.
 """
 
 from __future__ import annotations
@@ -26,12 +29,15 @@ from holdfast.django.tasks.results import result_of
 from holdfast.errors import Cancelled, TerminalError
 from holdfast.limit import Limit
 from holdfast.service import Service
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 logger = logging.getLogger("holdfast.django.tasks")
 
 RUN_HANDLER = "run"
 QUEUE_HEADER = "x-django-queue"
 """The header that selects the limit. Nodes could not read the queue from an input that a codec has encoded."""
+JOURNAL_REVISION = 1
+"""Increase this with any change after which the handlers can't replay earlier journals."""
 MAINTENANCE_INTERVAL = "1h"
 RECONCILE_PAGE_RECORDS = 200
 """Records that one invocation checks, which bounds its journal."""
@@ -74,7 +80,11 @@ class TaskRunner:
         self._alias = alias
         self._options = options
         self._sender = sender
-        self.service = service = Service(options.service, documentation=f"Runs Django's task backend {alias!r}.")
+        self.service = service = Service(
+            options.service,
+            documentation=f"Runs Django's task backend {alias!r}.",
+            metadata={JOURNAL_SHAPE_METADATA: f"{JOURNAL_REVISION} {options.retry!r}"},  # The policy selects the steps.
+        )
         queue_limit = Limit(options.concurrency, f"{options.service}:{{headers.{QUEUE_HEADER}}}")
         self._run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
         self._reconcile_handler = service.handler(self.reconcile)

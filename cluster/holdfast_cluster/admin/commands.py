@@ -72,6 +72,8 @@ async def submit_commands(
 
 
 class _Waiter:
+    """Collects the replies to ``count`` commands from the processor, and resolves ``done`` when it has all."""
+
     def __init__(self, done: asyncio.Future[None], count: int) -> None:
         self.done = done
         self.replies: dict[int, Reply] = {}

@@ -72,7 +72,10 @@ async def at_leader(
     repeatable: bool = True,
     seconds_max: float = SECONDS_MAX,
 ) -> bytes:
-    """Run a method on a partition's leader and return the serialized response. Raises AdminError."""
+    """Run a method on a partition's leader and return the serialized response. Raises AdminError.
+
+    ``repeatable`` means that the method is idempotent, so it may be sent to the next leader if its outcome is unknown.
+    """
     pending = _LeaderRequest(router, repeatable)
     pending.partition, pending.question = partition, Administer(method, request)
     try:
@@ -94,6 +97,8 @@ async def at_leader(
 
 
 class _LeaderRequest(Request):
+    """A routed admin request whose response is set on the future ``answer``."""
+
     def __init__(self, router: Router, repeatable: bool) -> None:
         super().__init__()
         self.answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()

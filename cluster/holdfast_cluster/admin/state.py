@@ -38,6 +38,8 @@ EDITS_MAX = 1_000
 
 
 class StateAdmin:
+    """Implements the ListState and EditState operations."""
+
     def __init__(self, processors: Mapping[int, PartitionProcessor], count: int) -> None:
         """``count`` is the cluster's number of partitions, and ``processors`` has those on this node."""
         self._processors = processors

@@ -110,6 +110,8 @@ Change = Found | Adopt | Announce | SetState | Forget | SetReplication | SetAliv
 
 
 class Outcome(Enum):
+    """The result of applying a change. STALE means that it was computed from an older version of the view."""
+
     DONE = "done"
     STALE = "stale"
     NO_SUCH_NODE = "no such node"
@@ -141,6 +143,7 @@ def decode_change(text: str) -> Change:
 
 
 def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
+    """Return the view after ``change``, and the outcome."""
     if view.founded is isinstance(change, Found | Adopt):
         return view, Outcome.REFUSED if view.founded else Outcome.WRONG_GENERATION
     match change:

@@ -1,4 +1,4 @@
-"""This node's part in replicating the cluster metadata (see `metadata`).
+"""This node's part in replicating the cluster metadata (members and placement) through a small Raft group of its own.
 
 ::
 
@@ -315,6 +315,7 @@ class Coordination:
     # ------------------------------------------------------------ committed changes
 
     def _reported(self, generation: int, report: Report) -> None:
+        """Handle the output of one step of this node's Raft member: send its messages and adopt its view."""
         if generation != self._group.generation:
             return  # A later generation has taken over.
         for to, message in report.outgoing:
@@ -369,6 +370,7 @@ class Coordination:
             self._send(self.controller, ConnectedNodes(sorted(self._connected())))
 
     def _share(self, node: str) -> None:
+        """Send the whole metadata to a node."""
         self._send(node, MetadataUpdate(self.controller, to_rows(self.view)))
 
     # ------------------------------------------------------------ LinkReceiver

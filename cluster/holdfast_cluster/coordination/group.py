@@ -28,6 +28,8 @@ UNKNOWN = -1
 
 
 class CoordinationGroup:
+    """Tracks the current generation of voters, and runs this node's Raft member while it is one of them."""
+
     def __init__(
         self, name: str, founders: Iterable[str], disk: Disk, directory: str, on_report: Callable[[int, Report], None]
     ) -> None:
@@ -89,6 +91,7 @@ class CoordinationGroup:
         return True
 
     async def _hand_over(self, old: MemberThread | None, view: ClusterView, before: asyncio.Task[None] | None) -> None:
+        """Stop the old member, store the new generation and start its member, after the switch ``before``."""
         if before is not None:
             await asyncio.wait((before,))
         if old is not None:

@@ -60,6 +60,8 @@ class Log(Protocol):
 
 
 class Guard:
+    """Translates and corrects the Raft messages of one pysyncobj member, in both directions."""
+
     def __init__(
         self, log: Log, voters: Collection[str], method: int, deliver: Callable[[str, RawMessage], None]
     ) -> None:
@@ -164,6 +166,7 @@ class Guard:
     # ------------------------------------------------------------ from pysyncobj
 
     def send_raw(self, to: str, raw: RawMessage) -> None:
+        """Convert a message that pysyncobj sends, and queue it in `outgoing`."""
         term = self._log.term
         match raw["type"]:
             case "request_vote":

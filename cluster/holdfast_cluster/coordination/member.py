@@ -90,6 +90,8 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Member:
+    """One voter's pysyncobj instance with its log and snapshot files, advanced only by `step`."""
+
     def __init__(
         self,
         name: str,
@@ -193,6 +195,7 @@ class Member:
         self._connected = connected
 
     def _agreed(self, number: int, outcome: Outcome | None, reason: int) -> None:
+        """Record a proposal's outcome. pysyncobj calls this when the proposal is applied or has failed."""
         agreed = reason == FAIL_REASON.SUCCESS and outcome is not Outcome.WRONG_GENERATION
         self._outcomes.append((number, outcome if agreed else None))
 

@@ -82,6 +82,8 @@ class Propose(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class Proposed(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """The response to the `Propose` with the same ``request`` number."""
+
     request: Request
     outcome: Annotated[str, Meta(max_length=64)]
     """The value of a `changes.Outcome`; empty if the change was not committed."""

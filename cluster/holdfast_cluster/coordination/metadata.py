@@ -46,6 +46,8 @@ def format_location(zone: str, machine: str) -> str:
 
 
 class NodeRow(msgspec.Struct, frozen=True):
+    """One node's entry in the metadata. A node is *silent* while ``alive`` is False."""
+
     name: str
     addresses: Addresses
     location: str = msgspec.field(default="", name="zone")
@@ -98,6 +100,7 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     @property
     def founded(self) -> bool:
+        """Whether the cluster's first change, which creates the metadata, has been applied."""
         return self.partitions > 0
 
     def machine_of(self, node: str) -> str:

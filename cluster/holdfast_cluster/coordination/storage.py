@@ -178,6 +178,8 @@ class CoordinationLog:
 
 
 class StoredRows(msgspec.Struct, frozen=True, array_like=True):
+    """A snapshot of the metadata, with the two last log entries that it covers, which pysyncobj requires."""
+
     format: int
     first: Entry
     last: Entry
@@ -189,7 +191,7 @@ def write_snapshot(first: Entry, last: Entry, rows: Rows) -> bytes:
 
 
 def read_snapshot(sealed: bytes) -> StoredRows:
-    """Raises BadMessage."""
+    """Verify and decode a snapshot. Raises BadMessage."""
     try:
         stored = msgspec.msgpack.decode(unseal(sealed), type=StoredRows)
     except msgspec.DecodeError as error:

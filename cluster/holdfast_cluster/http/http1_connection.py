@@ -56,6 +56,8 @@ _ABSOLUTE = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)
 
 
 class Phase(Enum):
+    """The part of a request that the parser is reading. The values appear in timeout messages."""
+
     IDLE = "idle"
     HEAD = "the headers"
     BODY = "the body"
@@ -297,7 +299,7 @@ class Http1Connection(asyncio.Protocol):
     # ------------------------------------------------------------ parsing
 
     def _feed(self, data: bytes) -> None:
-        """Raises Refused."""
+        """Pass received bytes to the parser, which calls the ``on_...`` methods. Raises Refused."""
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
@@ -442,6 +444,7 @@ class Http1Connection(asyncio.Protocol):
     # ------------------------------------------------------------ handling
 
     def _dispatch(self) -> None:
+        """Pass parsed requests to the handler, up to the pipelining limit, and then send a pending refusal."""
         limit = self.server.limits.pipelined_requests_max
         while self._parsed and len(self._outstanding) < limit and not self._blocked_since:
             self._handle(*self._parsed.popleft())
@@ -499,6 +502,7 @@ class Http1Connection(asyncio.Protocol):
         self._resume_reading()
 
     def _refuse(self, refused: Refused) -> None:
+        """Stop parsing, and queue an error as the connection's last response."""
         self._body = []
         self.server.bodies.release(self)
         self._ignores_input = True

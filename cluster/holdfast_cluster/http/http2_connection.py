@@ -174,6 +174,7 @@ class Http2Request(Responder, Receiver):
     def _block(
         self, connection: Http2Connection, status: int, headers: bytes, fields: list[tuple[bytes, bytes]]
     ) -> bytes:
+        """Count a response, and return its HPACK header block."""
         connection.answered(status)
         lines = (connection.server.response_prefixes[status] + headers).split(b"\r\n")[
             1:-1
@@ -205,6 +206,7 @@ class Http2Request(Responder, Receiver):
         self.drained()
 
     def check_time(self, now: float) -> None:
+        """Enforce the timeout of the body, or record how far the client has read the response."""
         connection, stream = self._connection, self.stream
         if connection is None or self._unfinished:
             if stream.buffered_bytes != self._blocked_bytes or not self._blocked_since:
@@ -285,6 +287,7 @@ class Http2Connection(Http2Protocol):
             self._unscreened.append(request)
 
     def _refusal(self, head: http2.Head) -> tuple[int, str] | None:
+        """Return the status and message for a request that exceeds a limit or is not allowed, or else None."""
         limits = self.server.limits
         size = len(head.method) + len(head.path) + sum(len(name) + len(value) for name, value in head.fields)
         if size > limits.header_bytes_max:
@@ -298,6 +301,7 @@ class Http2Connection(Http2Protocol):
         return None
 
     def complete(self, request: Http2Request) -> None:
+        """Queue a fully received request for the handler."""
         self.server.bodies.release(request)
         self._complete.append(request)
 
@@ -317,6 +321,7 @@ class Http2Connection(Http2Protocol):
                 request.refuse(500, INTERNAL_ERROR)
 
     def cancelled(self, request: Http2Request) -> None:
+        """Count a request that the client cancelled, and close the connection if it cancels too many."""
         self._forget(request)
         self._cancelled += 1
         if self._cancelled > self._answers + CANCELLED_MAX:
@@ -329,6 +334,7 @@ class Http2Connection(Http2Protocol):
         self._answers += 1
 
     def after_answer(self, request: Http2Request) -> None:
+        """Forget a request whose response is complete, once its stream has closed."""
         stream = request.stream
         if stream.closed:  # Otherwise the client has yet to read the rest; see `check_time`.
             if stream.id in self.connection.streams:

@@ -196,17 +196,20 @@ class Responder(ABC):
         """Whether the client keeps up with the response. If it does not, further writes accumulate in memory."""
 
     def drained(self) -> None:
+        """Call `on_drained`, because the client has caught up."""
         callback, self.on_drained = self.on_drained, None
         if callback is not None:
             callback()
 
     def refuse(self, status: int, message: str, target: bytes = b"") -> None:
+        """Send an error response. The request's ``target`` selects the format of a 413."""
         if status == 413 and target.startswith(RESTATE_PATHS):
             self.respond(status, TEXT_TYPE + CORS, message.encode())
         else:
             self.respond(status, _CHALLENGE if status == 401 else ERROR_HEADERS, error_body(status, message))
 
     def disconnected(self) -> None:
+        """Call `on_disconnect`, because the client has left."""
         callback, self.on_disconnect = self.on_disconnect, None
         if callback is not None:
             callback()

@@ -19,6 +19,8 @@ BODY_FREE_BYTES = 64 * 1024
 
 
 class BodyOwner(Protocol):
+    """The connection or HTTP/2 request that is receiving a body."""
+
     def resume_body(self) -> None:
         """Resume receiving the body, because the budget allows it again."""
 
@@ -85,10 +87,17 @@ Handler = Callable[[Request, Responder], None]
 class Connection(Protocol):
     """The operations that the server needs of an HTTP/1.1 or HTTP/2 connection."""
 
-    def flush(self) -> None: ...
-    def check_time(self, now: float) -> None: ...
-    def finish(self) -> None: ...
-    def abort(self) -> None: ...
+    def flush(self) -> None:
+        """Write the buffered responses."""
+
+    def check_time(self, now: float) -> None:
+        """Enforce the timeouts."""
+
+    def finish(self) -> None:
+        """Respond to the pending requests, then close."""
+
+    def abort(self) -> None:
+        """Close at once."""
 
 
 class ServerState:
@@ -113,6 +122,7 @@ class ServerState:
         self._emptied = asyncio.Event()
 
     def admit(self, connection: Connection) -> bool:
+        """Register a new connection, or return False if the listener is full or closing."""
         if len(self.connections) >= self.limits.connections_max or self.closing:
             self.refused_connections += 1
             return False

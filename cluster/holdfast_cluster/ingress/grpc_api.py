@@ -60,6 +60,8 @@ A = TypeVar("A")
 
 
 class GrpcIngress(ingress_pb2_grpc.IngressServicer):
+    """Implements the RPCs of ingress.proto by translating them to calls of `Ingress`."""
+
     def __init__(self, ingress: Ingress) -> None:
         self._ingress = ingress
         self._streams: set[_InvokeStream | IngestStream] = set()
@@ -279,6 +281,8 @@ class _InvokeStream:
 
 
 class StreamCall(CallRequest):
+    """One call of an InvokeStream RPC. The client matches the response to its request by ``correlation_id``."""
+
     def __init__(self, stream: _InvokeStream, correlation_id: int) -> None:
         super().__init__(stream.ingress)
         self.stream = stream
@@ -297,6 +301,8 @@ class StreamCall(CallRequest):
 
 
 class FutureCall(CallRequest):
+    """A unary Invoke or Attach RPC, whose response or error is set on ``future``."""
+
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.InvokeResponse]) -> None:
         super().__init__(ingress)
         self.future = future
@@ -319,6 +325,8 @@ class FutureOutput(FutureCall):
 
 
 class FutureSend(SendRequest):
+    """A unary Send RPC, whose response or error is set on ``future``."""
+
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.SendResponse]) -> None:
         super().__init__(ingress)
         self.future = future
@@ -333,6 +341,8 @@ class FutureSend(SendRequest):
 
 
 class FutureSignal(SignalRequest):
+    """A unary RPC that signals or cancels an invocation or completes an awakeable. Its outcome is set on ``future``."""
+
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.CompletionResponse]) -> None:
         super().__init__(ingress)
         self.future = future
@@ -378,7 +388,10 @@ def _take_trace(request: pb.InvokeRequest, context: Context) -> None:
 async def _answer(
     ingress: Ingress, context: Context, start: Callable[[asyncio.Future[A]], FuturePending], *, announce: bool = False
 ) -> A:
-    """Await the response to ``start``, or abort the RPC on IngressError. Abandon the request if the client leaves."""
+    """Await the response to ``start``, or abort the RPC on IngressError. Abandon the request if the client leaves.
+
+    With ``announce``, the invocation's id is sent first, as initial metadata.
+    """
     future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
     pending: FuturePending | None = None
     try:
@@ -415,7 +428,7 @@ async def _abort(context: Context, error: IngressError) -> NoReturn:
 
 
 def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest) -> None:
-    """Raises IngressError."""
+    """Start the call that ``request`` describes. Raises IngressError."""
     callee = _callee(ingress, request)
     headers, content_type, key = _details(request, callee)
     ingress.call(call, callee, headers, content_type, request.body, key)
@@ -439,7 +452,7 @@ def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | No
 
 
 def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:
-    """Raises IngressError."""
+    """Return the id of the invocation that the request names. Raises IngressError."""
     match request.WhichOneof("target"):
         case "invocation_id":
             return parse_invocation_id(request.invocation_id)

@@ -125,6 +125,9 @@ class IngressHttp:
         self._answer(request, responder, may_catch_up=True)
 
     def _answer(self, request: Request, responder: Responder, may_catch_up: bool) -> None:
+        """Handle a request, and send any error as its response. With ``may_catch_up``, an unknown service is looked up
+        once more after this node's catalog has been refreshed.
+        """
         try:
             try:
                 self._handle(request, responder)
@@ -139,7 +142,7 @@ class IngressHttp:
             refuse(responder, error)
 
     def _handle(self, request: Request, responder: Responder) -> None:
-        """Raises RouteError, IngressError."""
+        """Serve a request from its cached plan, or else parse its route. Raises RouteError or IngressError."""
         catalog = self._ingress.catalog
         if catalog is not self._plans_of or len(self._plans) >= PLANS_MAX:
             self._plans.clear()
@@ -193,7 +196,7 @@ class IngressHttp:
         return signal_value(request.headers, request.body, self._ingress.options.body_bytes_max)
 
     def _start(self, plan: Plan, request: Request, responder: Responder) -> None:
-        """Raises IngressError."""
+        """Start the call or send that ``plan`` describes. Raises IngressError."""
         headers, body = request.headers, request.body
         limit_key = plan.limit_key
         if b"x-restate-limit-key" in headers:
@@ -225,7 +228,7 @@ class IngressHttp:
             request.head.remember(same.take, len(body))
 
     def _find(self, mode: routes.FindMode, coordinates: routes.Coordinates, responder: Responder) -> None:
-        """Raises IngressError."""
+        """Serve a request for an existing invocation's result, status or id. Raises IngressError."""
         ingress = self._ingress
         pending = REQUEST_CLASSES[mode](ingress, responder)
         if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
@@ -237,7 +240,7 @@ class IngressHttp:
         responder.on_disconnect = pending.abandon
 
     def _stream(self, coordinates: routes.Coordinates, offset: int, request: Request, responder: Responder) -> None:
-        """Raises IngressError."""
+        """Serve an invocation's stream as server-sent events, resuming after Last-Event-ID. Raises IngressError."""
         last = request.headers.get(b"last-event-id", b"")
         if last == ENDED:
             responder.respond(204, CORS)  # 204 stops a browser from reconnecting.
@@ -269,6 +272,8 @@ class IngressHttp:
 
 
 class HttpCall(CallRequest):
+    """An HTTP request that responds with an invocation's result."""
+
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
         self.ingress = ingress  # inlines `IngressRequest.__init__` to save a call
         self.responder = responder
@@ -291,6 +296,8 @@ class HttpCall(CallRequest):
 
 
 class HttpAttached(HttpCall):
+    """A request to the ``attach`` route, which waits for the result of an existing invocation."""
+
     def on_refused(self, error: IngressError) -> None:
         if error.code == 404:
             error.invocation_id = self.id
@@ -298,11 +305,15 @@ class HttpAttached(HttpCall):
 
 
 class HttpOutput(HttpCall):
+    """A request to the ``output`` route, which returns an invocation's result without waiting for it."""
+
     def on_refused(self, error: IngressError) -> None:
         refuse(self.responder, error, "ingress")
 
 
 class HttpStatus(IngressRequest):
+    """A request to the ``status`` route, which returns whether an invocation is created, started or completed."""
+
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
         super().__init__(ingress)
         self.responder = responder
@@ -321,6 +332,8 @@ class HttpStatus(IngressRequest):
 
 
 class HttpLookUp(IngressRequest):
+    """A request to the ``lookup`` route, which returns the id for a workflow key or an idempotency key."""
+
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
         super().__init__(ingress)
         self.responder = responder
@@ -345,6 +358,8 @@ REQUEST_CLASSES: dict[routes.FindMode, type[HttpCall | HttpStatus | HttpLookUp]]
 
 
 class HttpSend(SendRequest):
+    """An HTTP request that starts an invocation and responds with 202 once it is durable."""
+
     def __init__(self, ingress: Ingress, responder: Responder, now_ms: int = 0) -> None:
         """``now_ms`` is the execution time to report for a send with a delay of zero, and otherwise 0."""
         super().__init__(ingress)
@@ -364,6 +379,8 @@ class HttpSend(SendRequest):
 
 
 class HttpSignal(SignalRequest):
+    """An HTTP request that sends a signal or completes an awakeable, and responds with 202 once that is durable."""
+
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
         super().__init__(ingress)
         self.responder = responder
@@ -457,7 +474,7 @@ def _utf8(raw: bytes, what: str) -> str:
 
 
 def _check_scope(given: str, limit_key: str = "") -> None:
-    """Raises IngressError 400."""
+    """Raise IngressError 400 if the scope or the limit key is malformed."""
     try:
         scope.check(given, limit_key)
     except scope.BadScope as error:
@@ -488,7 +505,7 @@ _target_decoder: msgspec.json.Decoder[_Invocation | _Workflow | _IdempotentInvoc
 
 
 def _coordinates(body: bytes) -> routes.Coordinates:
-    """Raises IngressError 400."""
+    """Parse a JSON body that names an invocation. Raises IngressError 400."""
     try:
         target = _target_decoder.decode(json_bytes(body))
     except RecursionError:

@@ -1,16 +1,18 @@
-"""Starts one invocation, exactly once, for each record of a producer's numbered sequence, such as a Kafka partition.
+"""The server side of the Ingest RPC, which starts one invocation, exactly once, for each record that a client streams.
 
-::
+The client, or *producer*, is a program such as `holdfast kafka` that reads records with ascending offsets and may send
+them again after a failure. Each record is wrapped in an `Ingest` command and sent to the partition of its invocation::
 
     client ── records, offsets ascending ──┬▶ sender to partition 0 ─▶ Ingest(producer, offset) ─▶ DEDUP[producer]
                                            └▶ sender to partition 1 ─▶ …
            ◀── the offset up to which all are durable ─────────────┘
 
-A partition stores the highest offset of each producer, as it does for the outboxes of other partitions, and drops
-repeated records. So no record may overtake one that is not known to be durable, which `OrderedSender` ensures.
+A partition stores the highest offset of each producer in its DEDUP table, as it does for messages from other
+partitions, and drops repeated records. So no record may overtake one that is not known to be durable, which
+`OrderedSender` ensures.
 
 A leader refuses a record whose service has a full backlog. The sender repeats it after a pause, and the stream stops
-reading when its window is full, so the producer is slowed down without seeing an error.
+reading when too many records are in flight, so the producer is slowed down without seeing an error.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ class IngestStream:
         self._senders: dict[int, OrderedSender] = {}
         self._pending: dict[int, dict[int, tuple[Ingest, int]]] = {}
         """The records that are not durable yet, with their sizes, by partition and sequence number."""
-        self._open: dict[int, bool] = {}  # offsets, ascending, and whether they are durable
+        self._open: dict[int, bool] = {}  # offsets in flight, ascending, and whether each is durable
         self._open_bytes = 0
         self._last = -1  # the last offset that was read
         self._durable = self._acknowledged = -1  # the offsets up to which all records are durable, and acknowledged
@@ -91,6 +93,7 @@ class IngestStream:
                 sender.close()
 
     async def _read(self, context: Context) -> None:
+        """Read the client's batches and submit their records, pausing while too many are in flight."""
         try:
             while not self._ended:
                 batch = await context.read()
@@ -121,10 +124,11 @@ class IngestStream:
         self._producer = key
 
     def _is_full(self) -> bool:
+        """Return whether the records in flight have reached the limit in number or in bytes."""
         return len(self._open) >= self._ingress.options.stream_requests_max or self._open_bytes >= WINDOW_BYTES
 
     async def _take(self, record: pb.IngestRecord) -> None:
-        """Raises IngressError."""
+        """Validate a record and send it to its partition. Raises IngressError."""
         offset = record.offset
         if offset <= self._last:
             raise bad_request(f"offset {offset} comes after {self._last}: they must ascend")
@@ -148,6 +152,7 @@ class IngestStream:
         sender.send(ingest)
 
     def _create_sender(self, partition: int) -> OrderedSender:
+        """Create the sender that delivers this stream's records to one partition in order, with retries."""
         pending = self._pending[partition] = {}
         sender = self._senders[partition] = OrderedSender(
             partition,
@@ -160,7 +165,9 @@ class IngestStream:
         return sender
 
     def _ingest(self, record: pb.IngestRecord) -> tuple[int, Ingest]:
-        """Raises IngressError."""
+        """Return a record's partition and its command, whose sequence number is the offset plus one. Raises
+        IngressError.
+        """
         target = record.target
         callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
         headers = {name.lower(): value for name, value in record.headers.items()}
@@ -174,7 +181,9 @@ class IngestStream:
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 
     def _on_delivery_failed(self, partition: int) -> None:
-        """End the stream if the partition is stranded, so that the client resends to another node; otherwise retry."""
+        """End the stream if the partition has long had no leader, so that the client resends to another node. Otherwise
+        the sender retries.
+        """
         try:
             self._ingress.check_reachable(partition)
         except IngressError as error:
@@ -182,6 +191,7 @@ class IngestStream:
             self._changed.set()
 
     def _on_durable(self, offset: int, size: int) -> None:
+        """Mark a record as durable, and advance the offset to acknowledge as far as there is no gap."""
         self._open[offset] = True
         self._open_bytes -= size
         while self._open and self._open[first := next(iter(self._open))]:

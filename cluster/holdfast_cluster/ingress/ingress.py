@@ -98,6 +98,8 @@ _INPUT_OF_SIZE = [
 
 
 class IngressOptions(msgspec.Struct, frozen=True):
+    """The limits of the ingress, from the ``ingress.*`` settings."""
+
     request_seconds_max: float = 15 * 60.0
     requests_outstanding_max: int = 100_000
     body_bytes_max: int = FRAME_BYTES_MAX
@@ -173,6 +175,7 @@ class Ingress:
             ))  # fmt: skip
 
     def not_ready(self) -> IngressError:
+        """Return the 503 error that explains why this node can't serve requests."""
         if self.closing:
             return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
         return IngressError(
@@ -220,6 +223,7 @@ class Ingress:
         self._catch_up(again)
 
     def is_keyed(self, service: str) -> bool:
+        """Return whether the service is a registered virtual object or workflow, whose calls have a key."""
         registered = self._catalog().services.get(service)
         return registered is not None and registered.service.type is not ServiceType.SERVICE
 
@@ -337,10 +341,11 @@ class Ingress:
 
     @property
     def courier(self) -> Courier:
+        """The function that delivers an `Ingest` command to a partition's leader."""
         return self.router.deliver
 
     def check_reachable(self, partition: int) -> None:
-        """Raise IngressError if the partition is stranded, so that a producer resends its records to another node."""
+        """Raise IngressError if the partition has long had no leader, so that a producer resends to another node."""
         if self.router.is_stranded(partition):
             message = f"{_no_leader(partition)}: resend the records that were not acknowledged"
             raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
@@ -464,13 +469,14 @@ class Ingress:
             )  # fmt: skip
 
     def _prepare(self, request: IngressRequest, invocation_id: bytes) -> None:
-        """Raises IngressError."""
+        """Set the request's id, partition and start time. Raises IngressError if the node can't accept it."""
         self._check_capacity()
         request.id = invocation_id
         request.partition = self.router.partition_of(invocation_id)
         request.started = time.monotonic()
 
     def _ask(self, request: IngressRequest, question: Question) -> None:
+        """Track the request as outstanding, and route it to its partition's leader."""
         request.question = question
         self._outstanding[request] = None
         self.router.ask(request)
@@ -492,6 +498,7 @@ class Ingress:
             raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")
 
     def _fresh_id(self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation) -> bytes:
+        """Generate an id for a call. If no key determines its partition, ``rotation`` chooses it."""
         if callee.call.target.key is not None or idempotency_key is not None:
             return self._new_id()  # the key decides the partition
         return self._new_id(rotation.partition_key(len(body), time.monotonic()))
@@ -500,7 +507,7 @@ class Ingress:
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,
         execute_at_ms: int, fresh: bytes,
     ) -> Invoke:  # fmt: skip
-        """Raises IngressError."""
+        """Validate a call and build its command. ``fresh`` is a newly generated id. Raises IngressError."""
         resolved, call = callee.resolved, callee.call
         if resolved.settings.ingress_private:
             raise bad_request(f"{callee.name} {ingress_error.IS_PRIVATE} call it")
@@ -532,6 +539,7 @@ class Ingress:
         )
 
     def journal_retention_ms(self, call: ResolvedCall) -> int:
+        """Return how long to retain a call's journal: in a cluster, long enough that resubmitting the call is safe."""
         retention_ms = call.journal_retention_ms
         if not self.router.alone and max(retention_ms, call.completion_retention_ms) < RETENTION_MS_MIN:
             return RETENTION_MS_MIN
@@ -546,6 +554,7 @@ class Ingress:
             raise ingress_error.from_catalog(error) from None
 
     def _sweep(self) -> None:
+        """Fail the requests that have exceeded `ingress.request_timeout`."""
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
         seconds = self.options.request_seconds_max
         started_before = time.monotonic() - seconds
@@ -577,7 +586,7 @@ def _may_repeat(request: IngressRequest) -> bool:
 
 
 def parse_invocation_id(text: str) -> bytes:
-    """Raises IngressError 400."""
+    """Decode an invocation id that a client sent. Raises IngressError 400."""
     try:
         return decode_invocation_id(text)
     except MalformedIdentifier as error:

@@ -13,6 +13,8 @@ OTHER = ("other", "other")
 
 
 class IngressLatency:
+    """The latency histograms of a node's ingress, by service and handler."""
+
     def __init__(self) -> None:
         self.other = LatencyCounts()
         """Histogram for requests that name no handler, and for handlers beyond the limit."""

@@ -105,6 +105,7 @@ def is_plain(headers: Headers, body: bytes) -> bool:
 
 
 def are_plain(headers: Headers) -> bool:
+    """Return whether the headers rule out compression and a charset parameter."""
     return b"content-encoding" not in headers and len(headers.get(b"content-type", b"")) <= len(JSON)
 
 
@@ -193,6 +194,8 @@ CACHED_HEADER_BYTES_MAX = 256
 
 
 class InputHeaders:
+    """Encodes HTTP headers as the start of a handler's Input command, with a cache of encoded headers."""
+
     def __init__(self) -> None:
         self._encoded: dict[tuple[bytes, bytes], bytes] = {}
 
@@ -225,6 +228,7 @@ class InputHeaders:
 
 
 def of_grpc(headers: Iterable[tuple[str, str]], allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
+    """Encode the headers of a gRPC call as the start of an Input command, omitting `SECRETS` that are not allowed."""
     hidden = {name.decode() for name in SECRETS if name not in allowed_secrets}
     found = [pb.Header(key=name, value=value) for name, value in headers if name not in hidden]
     return pb.InputCommandMessage(headers=found).SerializeToString()

@@ -22,7 +22,7 @@ NO_TYPE = ResponseType()
 
 
 class RequestTracker(Protocol):
-    """The part of `Ingress` that its requests call back."""
+    """The part of `Ingress` that its requests call back. The methods are documented there."""
 
     router: Router
     latency: IngressLatency
@@ -65,6 +65,7 @@ class IngressRequest(Request):
         raise NotImplementedError
 
     def on_refused(self, error: IngressError) -> None:
+        """Send an error to the client."""
         raise NotImplementedError
 
     # ------------------------------------------------------------ Request
@@ -103,6 +104,7 @@ class IngressRequest(Request):
     # ------------------------------------------------------------ settling
 
     def refuse(self, error: IngressError) -> None:
+        """End the request with an error, unless it is already settled."""
         self.withdraw()
         if self._settle(error):
             self.on_refused(error)
@@ -136,6 +138,7 @@ class CallRequest(InvokeRequest):
     expires_ms = 0
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
+        """Send the invocation's result to the client. Exactly one of the arguments is set."""
         raise NotImplementedError
 
     def completed(self, result: InvocationCompleted) -> None:
@@ -165,6 +168,7 @@ class SendRequest(InvokeRequest):
     """A request that waits until the invocation is durable."""
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
+        """Report that the invocation is durable. ``previously`` means that an earlier request started it."""
         raise NotImplementedError
 
     def on_answer(self, answer: Answer) -> None:
@@ -182,6 +186,7 @@ class SignalRequest(IngressRequest):
     must_arrive = False
 
     def on_accepted(self) -> None:
+        """Report to the client that the signal is durable."""
         raise NotImplementedError
 
     def on_answer(self, answer: Answer) -> None:

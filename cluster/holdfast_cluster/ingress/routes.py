@@ -100,6 +100,8 @@ class ReadStream(msgspec.Struct, frozen=True):
 
 
 class CompleteAwakeable(msgspec.Struct, frozen=True):
+    """A request that resolves an awakeable with the body or, if ``resolve`` is False, rejects it."""
+
     awakeable_id: str
     resolve: bool
 
@@ -122,7 +124,7 @@ IsKeyed = Callable[[str], bool]
 
 
 def parse_route(method: bytes, target: bytes, is_keyed: IsKeyed) -> Route:
-    """Raises RouteError."""
+    """Return the route for a request's method and target (path and query). Raises RouteError."""
     path, _, query = target.partition(b"?")
     path = path.lstrip(b"/").removesuffix(b"/")  # A base URL that ends with a slash produces two leading slashes.
     if not path:
@@ -156,6 +158,7 @@ def _short_call(method: bytes, segments: list[str], query: bytes, is_keyed: IsKe
 
 
 def _own_route(method: bytes, segments: list[str], query: bytes) -> Route:
+    """Parse the segments that follow /restate or /holdfast."""
     match segments:
         case ["call" | "send" as verb, service, handler]:
             return replace(_call(method, service, None, handler, verb == "send", query), long=True)

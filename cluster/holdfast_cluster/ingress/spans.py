@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 
 class IngressTracing:
+    """Decides whether a client's request is traced, and starts its span."""
+
     def __init__(self, sampler: Sampler, spans: Spans, follows_client: bool = True) -> None:
         """With ``follows_client``, the client's trace context decides sampling; otherwise it can only opt out."""
         self.sampler = sampler

@@ -1,10 +1,8 @@
-"""Detects the problems that need an operator (`pb.Trouble`), and logs each of them once.
+"""Detects the problems that need an operator's attention, such as an unreachable app or a handler that always fails.
 
-::
-
-    stalled invocations ───┐
-    attempts by handler ───┼─▶ troubles ─▶ the log, when one starts, grows or ends
-    unreachable endpoints ─┘        └────▶ the admin API
+The admin API calls such a problem a *trouble* (`pb.Trouble` in admin.proto). Troubles are not stored: they are derived
+on demand from the node's in-memory state, for the admin API, and once a second to log when one starts, grows or ends.
+`problem_messages` has their wording. An invocation is *stalled* if it is paused or waits for a retry.
 """
 
 from __future__ import annotations
@@ -43,6 +41,7 @@ _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceSta
 _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
 
 Key = tuple[int, str, str, str, str]
+"""The identity of a trouble: its kind, service, handler, endpoint address and source."""
 
 
 class MonitoredNode(Protocol):
@@ -67,6 +66,8 @@ class MonitoredNode(Protocol):
 
 
 class Attention:
+    """Lists one node's current problems (`troubles`), and logs their changes from a background task."""
+
     def __init__(self, node: MonitoredNode) -> None:
         self._node = node
         self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
@@ -105,6 +106,7 @@ class Attention:
         return sum(each.waiting(address) for each in reconnects if each is not None)
 
     def _unreachable(self) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each deployment in use whose endpoint does not respond."""
         for deployment in self.in_use():
             health = self._node.endpoints.health(deployment)
             if health.up is False:
@@ -129,11 +131,13 @@ class Attention:
             yield pb.Trouble(kind=pb.Trouble.OVERLOADED, service=service, since_ms=each.since_ms, reason=each.reason)
 
     def _source_troubles(self) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each Kafka subscription or outbox table that is blocked or has no reader."""
         for source in self.sources():
             if kind := _SOURCE_KINDS.get(source.status):
                 yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
 
     def _handler_troubles(self) -> Iterator[pb.Trouble]:
+        """Yield each handler's troubles: its invocations are paused, all its attempts fail, or some keep failing."""
         stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
         for partition, stalled in self._node.stalled.items():
             for name, of_handler in stalled.handlers.items():
@@ -174,6 +178,10 @@ class Attention:
     def _stalled(
         self, kind: pb.Trouble.Kind.ValueType, name: tuple[str, str], found: list[tuple[int, dict[bytes, int]]]
     ) -> pb.Trouble:
+        """Build a trouble for the handler ``name``, with the failure of its longest-stalled invocation as the reason.
+
+        ``found`` has, for each partition, the ids of the invocations and the time at which each stalled.
+        """
         trouble = pb.Trouble(kind=kind, service=name[0], handler=name[1], invocations=sum(len(ids) for _, ids in found))
         if found:
             since_ms, invocation_id, partition = min((*_oldest(ids), partition) for partition, ids in found)
@@ -203,6 +211,7 @@ class Attention:
                 self._node.endpoints.probe(deployment)
 
     def _announce(self, troubles: list[pb.Trouble]) -> None:
+        """Log the troubles that are new, that have more paused invocations, or that have ended since the last check."""
         now = time.monotonic()
         current = {trouble_key(each): each for each in troubles if _is_settled(each)}
         for key, trouble in current.items():
@@ -243,4 +252,5 @@ def _is_recent(since_ms: int) -> bool:
 
 
 def _is_settled(trouble: pb.Trouble) -> bool:
+    """Return whether a trouble is worth logging. An endpoint may be down briefly for a restart."""
     return trouble.kind != pb.Trouble.UNREACHABLE or time.time_ns() // 1_000_000 - trouble.since_ms >= SETTLED_MS

@@ -28,6 +28,8 @@ class Metric(msgspec.Struct, frozen=True):
 
 
 class Reading(msgspec.Struct, frozen=True):
+    """One sample of a metric. ``labels`` has the values for the metric's label names, in order."""
+
     metric: Metric
     value: float | LatencyCounts
     labels: tuple[str, ...] = ()

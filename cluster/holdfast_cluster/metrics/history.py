@@ -71,6 +71,8 @@ class Ring:
 
 
 class History:
+    """Counts the invocations that ended on this node, for the charts of the web UI."""
+
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self._rings = {minutes: Ring(seconds) for minutes, seconds in RINGS.items()}

@@ -1,4 +1,7 @@
-"""The text for each kind of `pb.Trouble`, shared by the log, the CLI and the cluster findings."""
+"""The text for each kind of problem that needs an operator (a *trouble*, `pb.Trouble`; `attention` detects them).
+
+Each has a description, a remedy and a message for its end, which the log, the CLI and the cluster's status share.
+"""
 
 from __future__ import annotations
 

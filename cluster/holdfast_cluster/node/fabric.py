@@ -1,4 +1,6 @@
-"""Sets up a node's connections to the rest of its cluster, its replicated log and its coordination, for any role."""
+"""Sets up what a node of any role needs to be part of a cluster: the *fabric* (its connections to the other nodes), its
+replicated log, and the coordination that tracks the members.
+"""
 
 from __future__ import annotations
 

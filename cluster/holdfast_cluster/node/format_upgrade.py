@@ -17,6 +17,8 @@ RETRY_SECONDS = 0.5
 
 
 class FormatUpgrade:
+    """Retries recording the newest format in the partitions that this node leads, until all have it."""
+
     def __init__(self, processors: Mapping[int, PartitionProcessor]) -> None:
         self._processors = processors
         self._timer: asyncio.Handle | None = None

@@ -1,4 +1,8 @@
-"""Collects the counters of a node's components as metric readings."""
+"""Collects the counters of a node's components for each scrape of /metrics.
+
+A `Reading` is one sample of a metric that `metrics.catalog` declares. Each private function yields those of one
+component.
+"""
 
 from __future__ import annotations
 

@@ -256,11 +256,13 @@ class Node:
 
     @property
     def ingress_url(self) -> str:
+        """The URL of this node's HTTP ingress."""
         host = self.config.listen.host
         return f"{self.security.scheme}://{'localhost' if host in _LOCAL_HOSTS else host}:{self.http.port}/"
 
     @property
     def cli_address(self) -> str:
+        """The ``--address`` that CLI commands need to reach this node; empty if the default works."""
         host, port = self.config.listen.host, self.grpc.port
         return (
             ""
@@ -269,6 +271,7 @@ class Node:
         )
 
     def readings(self) -> list[Reading]:
+        """Return the current value of every metric."""
         return read_node(self)
 
     def announce(self) -> None:
@@ -288,6 +291,7 @@ class Node:
     # ------------------------------------------------------------ starting
 
     async def _open(self) -> None:
+        """Open the connections to other nodes, the log, and the tables of the hosted partitions."""
         config = self.config
         self._fabric = fabric = await open_fabric(config, self.security.nodes)
         self.log = log = await open_log(config, config.node.partitions, fabric, has_siblings=self._layout is not None)
@@ -370,6 +374,9 @@ class Node:
                 raise cannot_listen(what, setting, listen.host, port, error) from error
 
     async def _lead(self) -> None:
+        """Start the processors, the coordination and the log, and wait until every partition has a leader or has
+        failed.
+        """
         assert self.log is not None, "_open comes first"
         for processor in self.processors.values():
             processor.start()
@@ -444,6 +451,7 @@ class Node:
         return "" if self._remote is None else self._remote.grpc_address(node)
 
     def _duties(self, processor: PartitionProcessor) -> LeaderDuties:
+        """Create the components that run only while this node leads the processor's partition."""
         return LeaderDuties(
             processor,
             invoker=partial(self._invoker, processor.partition),
@@ -454,6 +462,7 @@ class Node:
         )
 
     def _stalled(self, processor: PartitionProcessor) -> StalledInvocations:
+        """Create the tracker of a led partition's paused and failing invocations."""
         reconnects = RetryOnReconnect(processor, lambda: self.catalog, self.endpoints)
         self.stalled[processor.partition] = stalled = StalledInvocations(processor.storage, reconnects)
         return stalled
@@ -489,6 +498,7 @@ class Node:
         self.sessions.catalog_changed({deployment.address for deployment in self.catalog.deployments.values()})
 
     async def spread_catalog(self) -> None:
+        """Wait, for a limited time, until the other nodes have this node's version of the catalog."""
         if self._remote is not None:
             await self._remote.spread_catalog(self.deployments.index)
 

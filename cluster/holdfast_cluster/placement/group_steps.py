@@ -45,6 +45,8 @@ class GroupState(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct, frozen=True):
+    """The base class of the actions that `next_step` returns."""
+
     description: str
     """A description of the step for operators; empty if the group matches its desired placement."""
 
@@ -54,15 +56,20 @@ class Wait(Step, frozen=True):
 
 
 class ChangeMembers(Step, frozen=True):
+    """Change the group's membership to these voters and learners."""
+
     voters: frozenset[str]
     learners: frozenset[str]
 
 
 class HandOver(Step, frozen=True):
+    """Transfer the leadership to the node ``to``."""
+
     to: str
 
 
 def next_step(group: GroupState, desired: DesiredPlacement) -> Step:
+    """Return the next step towards ``desired``: first add learners, then replace voters, then move the leadership."""
     if group.changing:
         return Wait("its members or its leader are changing")
     desired_voters = frozenset(desired.voters)
@@ -101,6 +108,7 @@ def _reachable(group: GroupState, desired_voters: frozenset[str], missing: froze
 
 
 def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str], desired: DesiredPlacement) -> Step:
+    """Return the step that makes ``target`` the voters. A leader that is not among them hands over first, if it can."""
     if group.leader not in target:
         successors = sorted(name for name in target & group.voters if _can_lead(group, name))
         if successors:
@@ -117,6 +125,7 @@ def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str]
 
 
 def _lead(group: GroupState, desired: DesiredPlacement) -> Step:
+    """Return the step that moves the leadership to the desired leader, once the voters are right."""
     if desired.leader in ("", group.leader) or desired.leader not in group.voters:
         return Wait("")
     if not _can_lead(group, desired.leader):

@@ -66,6 +66,10 @@ class ReconcilerOptions(msgspec.Struct, frozen=True):
 
 
 class Reconciler:
+    """Runs one node's three control loops: planning, changing the groups that it leads, and opening or dropping
+    replicas.
+    """
+
     def __init__(
         self,
         node: str,
@@ -124,6 +128,7 @@ class Reconciler:
     # ------------------------------------------------------------ as the controller
 
     async def _plan(self, view: ClusterView) -> None:
+        """On the controller, compute a new plan from the view and store the placements that changed."""
         now = asyncio.get_running_loop().time()
         version, at = self._planned
         if self._metadata.controller != self._node or (
@@ -141,6 +146,7 @@ class Reconciler:
     # ------------------------------------------------------------ as the leader of groups
 
     async def _steer_groups(self, view: ClusterView) -> None:
+        """Take the next step in each group that this node leads, or report its members if it has no placement."""
         unknown: dict[int, DesiredPlacement] = {}
         now = asyncio.get_running_loop().time()
         for partition in self._host.hosted:
@@ -205,6 +211,7 @@ class Reconciler:
     # ------------------------------------------------------------ as a node
 
     async def _sync_replicas(self, view: ClusterView) -> None:
+        """Open the replicas that are assigned to this node, and drop those that no longer are."""
         hosted = set(self._host.hosted)
         for partition, desired in view.placements.items():
             if self._closing.is_set():

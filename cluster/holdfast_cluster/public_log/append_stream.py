@@ -73,6 +73,8 @@ class AppendStreams:
 
 
 class AppendStream:
+    """One AppendStream RPC, which carries one producer's appends to one public log."""
+
     def __init__(self, logs: PublicLogs, streams: AppendStreams) -> None:
         self._logs = logs
         self._streams = streams
@@ -95,7 +97,7 @@ class AppendStream:
         self._refuse(error, 0)
 
     async def run(self, context: Context) -> None:
-        """Raises StreamRefused."""
+        """Serve the RPC until the client ends it and all requests have a response. Raises StreamRefused."""
         reader = asyncio.get_running_loop().create_task(self._read(context))
         reader.add_done_callback(self._reader_ended)
         try:
@@ -156,7 +158,7 @@ class AppendStream:
         self._unanswered += 1
 
     async def _append(self, request: pb.AppendRequest) -> None:
-        """Raises LogError."""
+        """Append a request's records, after waiting until the stream and the log have capacity. Raises LogError."""
         log = self._logs.get(self._log)
         while self._unanswered_bytes > UNANSWERED_BYTES_MAX or self._unanswered > UNANSWERED_REQUESTS_MAX:
             self._has_capacity.clear()
@@ -192,6 +194,7 @@ class AppendStream:
             raise InvalidRequest("log, producer_id: must be the same as in the stream's first request")
 
     def _answered(self, size: int) -> None:
+        """Release the capacity that a finished request of ``size`` bytes took."""
         self._unanswered -= 1
         self._unanswered_bytes -= size
         self._has_capacity.set()

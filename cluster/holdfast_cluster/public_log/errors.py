@@ -35,6 +35,8 @@ Addresses = Callable[[str], str]
 
 
 class Refusal(msgspec.Struct, frozen=True):
+    """The gRPC status, message and structured details with which an RPC fails."""
+
     status: grpc.StatusCode
     message: str
     details: pb.LogError

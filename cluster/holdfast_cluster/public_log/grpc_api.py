@@ -1,4 +1,6 @@
-"""Public logs over gRPC: `holdfast.log.v1.Log`, see log.proto."""
+"""The gRPC API of public logs, the replicated append-only logs that clients use directly: `holdfast.log.v1.Log` in
+log.proto.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +35,8 @@ A = TypeVar("A")
 
 
 class LogServicer(log_pb2_grpc.LogServicer):
+    """Implements the RPCs of log.proto. ``addresses`` finds a leader's address, to redirect clients to it."""
+
     def __init__(self, logs: PublicLogs, addresses: Addresses) -> None:
         self._logs = logs
         self._addresses = addresses

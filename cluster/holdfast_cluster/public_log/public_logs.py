@@ -56,7 +56,7 @@ class PublicLogs:
         self._logs.pop(number).close()
 
     def get(self, number: int) -> PublicLog:
-        """Raises UnknownLog, LogNotLed, NotReady."""
+        """Return a log that this node hosts. Raises UnknownLog, LogNotLed or NotReady."""
         if not self._opened:
             raise NotReady("the node is starting")
         if number >= self._count:

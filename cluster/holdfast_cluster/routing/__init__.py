@@ -1,1 +1,5 @@
-"""Finds the node that leads a partition and sends requests to it."""
+"""Finds the node that leads a partition and sends requests to it, so that any node can serve any client.
+
+The ingress and the admin API create a `Request` and pass it to the `Router`. The content of a request is called its
+*question*, and the leader's response its *answer*; `messages` defines both.
+"""

@@ -23,6 +23,8 @@ CaughtUp = Callable[[], None]
 
 
 class CatalogCache:
+    """Holds the latest catalog that this node knows, and calls the `on_change` callbacks when it is replaced."""
+
     def __init__(self, router: Router, defaults: Settings) -> None:
         self.catalog = Catalog.of((), defaults)
         self.index = -1
@@ -64,6 +66,7 @@ class CatalogCache:
             self._pending.withdraw()
 
     def _ask(self) -> None:
+        """Request the catalog from the leader of partition 0, on behalf of all callers that are waiting now."""
         waiting, self._waiting = self._waiting, []
         self._pending = _CatalogRequest(self._router, lambda answer: self._answered(answer, waiting))
         self._pending.question = Deployments(self.index)
@@ -80,6 +83,8 @@ class CatalogCache:
 
 
 class _CatalogRequest(Request):
+    """A request for the catalog, which is retried until a leader responds."""
+
     def __init__(self, router: Router, answered: Callable[[Answer], None]) -> None:
         super().__init__()
         self.partition = CATALOG_PARTITION

@@ -24,6 +24,8 @@ P = ParamSpec("P")
 
 
 class Channel(IntEnum):
+    """Identifies the component that a payload belongs to. Each channel has one receiver on each node."""
+
     REQUESTS = 1
     COORDINATION = 2
     ADMINISTRATION = 3
@@ -56,6 +58,7 @@ class Links:
         self._transport.connect(node, address)
 
     def forget(self, node: str) -> None:
+        """Close the connection to ``node`` and stop reconnecting."""
         self._transport.forget(node)
 
     def listen(self, channel: Channel, receiver: LinkReceiver) -> None:
@@ -101,6 +104,7 @@ class Links:
         """Do nothing: `send` has already reported the drop by returning False."""
 
     def _guard(self, callback: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call a receiver, and report its exception instead of raising it."""
         try:
             callback(*args, **kwargs)
         except Exception as error:  # noqa: BLE001 - reported; the other receivers and the connection continue

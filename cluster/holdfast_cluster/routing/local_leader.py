@@ -1,4 +1,7 @@
-"""Answers requests to a partition that this node leads, from its own clients and from other nodes.
+"""Serves the requests to a partition that this node leads, from its own clients and from other nodes.
+
+This is the last stop of a `Request` after the `Router`. Its question (the operation, see `messages`) becomes a command
+for the partition's processor or a read of its tables, and the outcome is passed back as the answer (the response).
 
 Requests wait directly at the processor. Reads are linearizable: leadership is confirmed before the tables are read, so
 a leader that was deposed while paused returns no stale data.
@@ -66,6 +69,7 @@ HandlerRef = tuple[str, str, str]
 
 
 def refusal(error: IngressError) -> Refused:
+    """Convert an error to the response that carries it."""
     return Refused(error.code, error.message, error.retry_after_seconds, error.invocation_id)
 
 
@@ -91,6 +95,7 @@ class LocalLeader(RequestHolder):
         self._administration = administration
 
     def ask(self, request: Request) -> None:
+        """Start serving a request. Its outcome is reported through the request's callbacks, now or later."""
         question = request.question
         request.holder, request.number, request.state = self, 0, None
         try:
@@ -169,6 +174,9 @@ class LocalLeader(RequestHolder):
                 logger.debug("a call of %s whose client has left was not started: %s", command.target.service, error)
 
     def _not_taken(self, request: Request, error: LogError) -> None:
+        """Handle a command that the log refused: let the request retry if another leader may accept it, or else fail
+        it.
+        """
         if isinstance(error, NotLeader | LogFull):
             request.withdraw()
             request.moved(error, taken=False)
@@ -216,6 +224,7 @@ class LocalLeader(RequestHolder):
         return True
 
     def replied(self, request: Request, reply: Reply) -> None:
+        """Handle the reply that applying the request's command produced: respond, or wait for the result."""
         question, request.number = request.question, 0
         if isinstance(question, Submit):
             self._answer(request, Replied(reply.outcome, reply.detail))
@@ -242,6 +251,7 @@ class LocalLeader(RequestHolder):
             self._answer(request, Accepted(previously, execute_at_ms))
 
     def completed(self, request: Request, result: InvocationCompleted) -> None:
+        """Respond with the result of the invocation that the request waits for."""
         state = request.state
         if isinstance(state, tuple):
             expires_ms = _expires_ms(self.processor.invocation(request.id))
@@ -279,6 +289,7 @@ class LocalLeader(RequestHolder):
         self.processor.confirm(confirmed)
 
     def _attach(self, request: Request, want: Want, public_only: bool) -> None:
+        """Respond with the result or the stage of an existing invocation, or wait for its result."""
         row = self.processor.invocation(request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))

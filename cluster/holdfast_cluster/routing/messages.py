@@ -1,4 +1,4 @@
-"""The questions that a node sends to a partition's leader on behalf of its clients, and the leader's answers.
+"""The requests that a node sends to a partition's leader (*questions*), and the leader's responses (*answers*).
 
 The same values are used whether the leader is this node or another one. In the second case they travel as MessagePack
 over `links`, wrapped in the messages at the end of this file. Fields are only added, at the end and with a default,
@@ -30,14 +30,20 @@ from holdfast_partition_processor.model.stream import StreamPart
 
 
 class StartCall(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Start an invocation and wait for its result."""
+
     command: Invoke
 
 
 class StartSend(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Start an invocation and wait only until it is durable."""
+
     command: Invoke
 
 
 class Want(IntEnum):
+    """What an `Attach` request returns about the invocation."""
+
     RESULT = 0
     """Wait for the result."""
     RESULT_NOW = 1
@@ -101,7 +107,10 @@ class Result(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The invocation is durable. ``stage`` is set in answers to `Attach`, unless the leader runs an older release."""
+    """The invocation is durable. ``previously`` means that an earlier request started it.
+
+    ``stage`` is set in responses to `Attach`, unless the leader runs an older release.
+    """
 
     previously: bool = False
     execute_at_ms: int = 0
@@ -109,6 +118,8 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Replied(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The outcome of applying the command of a `Submit`."""
+
     outcome: Outcome
     detail: str = ""
 
@@ -141,6 +152,8 @@ class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Administered(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """The serialized response of the RPC that an `Administer` ran."""
+
     response: bytes
 
 
@@ -174,12 +187,16 @@ class Presence(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Asked(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A forwarded request. The sender chooses ``number``, and all later messages about the request repeat it."""
+
     number: int
     partition: int
     question: Question
 
 
 class Answered(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The response to the forwarded request with this ``number``."""
+
     number: int
     answer: Answer
 
@@ -215,6 +232,8 @@ class Delivery(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Acknowledges a `Delivery`. If ``durable`` is False, the delivery failed and the sender must repeat it."""
+
     number: int
     durable: bool
 

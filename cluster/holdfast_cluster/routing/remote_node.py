@@ -1,5 +1,15 @@
 """Forwards requests and outbox messages to the leaders on other nodes, and serves those that other nodes forward.
 
+The `Router` uses this module when a client's request reaches a node that does not lead its partition. Outbox messages,
+which one partition sends to another (a call to a key there, or its result), take the same path. The messages on the wire
+are defined in `messages`::
+
+    this node                     peer
+    request ──────── Asked ─────▶ its local leader, or one more hop
+            ◀─────── Answered ─── the response; or `Moved` if it can't serve the partition
+    outbox ───────── Delivery ──▶ the target partition's log
+            ◀─────── Delivered ── whether the message is durable there
+
 A `RemoteNode` lives as long as the connection to its node. All messages of one loop iteration are sent together.
 Messages that the link can't take yet are queued here; the queue is bounded by the limit on client requests
 (`ingress.requests_outstanding_max`) and by the windows of the outboxes.
@@ -47,11 +57,11 @@ RESEND_SECONDS = 0.02
 """Delay before sending again when the peer's send queue is full."""
 
 PartitionPair = tuple[int | bytes, int]
-"""Source and target partition."""
+"""The source (a partition's number, or the id of an external producer) and the target partition of a message."""
 
 
 class PendingDelivery(NamedTuple):
-    """An outbox message that has not been acknowledged yet."""
+    """An outbox message that has not been acknowledged yet, with the callbacks for its success and its failure."""
 
     channel: PartitionPair
     durable: Callable[[], None]
@@ -66,7 +76,7 @@ class RemoteNode(RequestHolder):
         self.presence = Presence({})
         self._links = links
         self._router = router
-        self._asked: dict[int, Request] = {}
+        self._asked: dict[int, Request] = {}  # requests sent to the peer that await a response, by number
         self._sent: dict[int, PendingDelivery] = {}
         self._last_number = 0
         self._epochs: dict[PartitionPair, int] = {}  # the number of failed deliveries so far; see `Delivery`
@@ -87,12 +97,14 @@ class RemoteNode(RequestHolder):
     # ------------------------------------------------------------ requests to the peer
 
     def ask(self, request: Request) -> None:
+        """Forward a request to the peer."""
         number = self._last_number = self._last_number + 1
         request.holder, request.number = self, number
         self._asked[number] = request
         self.post(Asked(number, request.partition, request.question))
 
     def drop(self, request: Request) -> None:
+        """Cancel a forwarded request whose response is no longer needed."""
         if self._asked.pop(request.number, None) is not None:
             self.post(Dropped(request.number))
 
@@ -115,6 +127,7 @@ class RemoteNode(RequestHolder):
     # ------------------------------------------------------------ messages from the peer
 
     def receive(self, message: Message) -> None:
+        """Handle one message from the peer."""
         match message:
             case Answered(number=number, answer=answer):
                 request = self._asked.pop(number, None)
@@ -140,6 +153,7 @@ class RemoteNode(RequestHolder):
                 self.presence = message
 
     def _delivered(self, number: int, durable: bool) -> None:
+        """Finish a delivery. A failure starts a new epoch, which separates the resent messages from those in flight."""
         sent = self._sent.pop(number, None)
         if sent is None:
             return
@@ -152,6 +166,7 @@ class RemoteNode(RequestHolder):
     # ------------------------------------------------------------ requests from the peer
 
     def _serve(self, message: Asked) -> None:
+        """Pass the peer's request to the partition's leader, or report that this node has no direct way to one."""
         leader = self._router.direct(message.partition)
         if leader is None or leader is self:
             self.post(Moved(message.number, taken=False))
@@ -160,10 +175,12 @@ class RemoteNode(RequestHolder):
         leader.ask(request)
 
     def done(self, message: Answered | Moved) -> None:
+        """Send the outcome of one of the peer's requests, unless the peer has cancelled it."""
         if self._forwarded.pop(message.number, None) is not None:
             self.post(message)
 
     def _receive_delivery(self, message: Delivery) -> None:
+        """Pass the peer's outbox message to the target's leader. It fails if an earlier one of its epoch has failed."""
         number, epoch, channel = message.number, message.epoch, (message.ingest.source, message.target)
         leader = self._router.direct(message.target)
 
@@ -194,6 +211,7 @@ class RemoteNode(RequestHolder):
     # ------------------------------------------------------------ sending
 
     def post(self, message: Message) -> None:
+        """Queue a message for the peer. It is sent in the next loop iteration, unless the connection has ended."""
         if self._closed:
             return
         self._outgoing.append(encode(message))
@@ -244,7 +262,9 @@ class ForwardedRequest(Request):
 
 
 class RemotePartitions:
-    """Maintains a `RemoteNode` for each connection and announces this node's `Presence`. Implements `LinkReceiver`."""
+    """Maintains a `RemoteNode` for each connection, and reports to all of them which partitions this node leads or can
+    relay to (its `Presence`). Implements `LinkReceiver`.
+    """
 
     def __init__(self, links: Links, router: Router, grpc_address: str, catalog: CatalogCache | None = None) -> None:
         """``grpc_address`` is the address at which clients reach this node."""

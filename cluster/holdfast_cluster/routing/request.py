@@ -1,4 +1,4 @@
-"""The life cycle of a request to a partition's leader, from its question to its answer.
+"""The life cycle of a request to a partition's leader. Its content is the *question*, and its response the *answer*.
 
 ::
 
@@ -24,17 +24,21 @@ class RequestHolder:
         raise NotImplementedError
 
     def replied(self, request: Request, reply: Reply) -> None:
+        """Receive the reply that applying the request's command produced."""
         raise AssertionError("only the local leader receives replies")
 
     def completed(self, request: Request, result: InvocationCompleted) -> None:
+        """Receive the result of the invocation that the request waits for."""
         raise AssertionError("only the local leader receives results")
 
     def on_stream_items(self, request: Request) -> None:
+        """Learn that the stream that the request reads has new items."""
         raise AssertionError("only the local leader is notified of stream items")
 
 
 class Request:
-    """A question and the callbacks for its outcome.
+    """One request to a partition's leader: the operation (`question`), and callbacks for its outcome that subclasses
+    override.
 
     One object serves the whole path, without a future. Requests are numerous, so common values are class attributes.
     """
@@ -96,5 +100,6 @@ class Request:
         self.holder.on_stream_items(self)
 
     def lost(self, error: LogError) -> None:
+        """Handle an error that ends the wait at the local leader, usually the loss of its leadership."""
         self.holder = None
         self.moved(error, taken=not isinstance(error, LogFull))

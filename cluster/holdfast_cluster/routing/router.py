@@ -29,7 +29,7 @@ from holdfast_partition_processor.model.ids import partition_of_id
 RETRY_INTERVAL_SECONDS = 0.1
 """Interval at which parked requests are retried, in case a change of leader went unnoticed."""
 LEADERLESS_SECONDS_MAX = 5.0
-"""Time without a leader after which a partition counts as stranded: several times the duration of an election."""
+"""Time without a leader after which clients are sent to another node: several times the duration of an election."""
 
 
 class Peer(Protocol):
@@ -43,7 +43,8 @@ class Peer(Protocol):
     def reaches(self) -> dict[int, int]:
         """The term of each partition to whose leader the peer can relay requests."""
 
-    def ask(self, request: Request) -> None: ...
+    def ask(self, request: Request) -> None:
+        """Forward a request to the peer."""
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         """Send an outbox message. Raises LogError if it is not accepted."""
@@ -56,7 +57,10 @@ Leader: TypeAlias = LocalLeader | Peer
 
 
 class Router(RequestHolder):
-    """Sends each request to its partition's leader, and holds requests while there is none."""
+    """Sends each request to its partition's leader, and holds ("parks") requests while there is none.
+
+    ``alone`` means that the cluster consists of this one node.
+    """
 
     def __init__(self, partitions: int, *, alone: bool = True, admission: Admission | None = None) -> None:
         self._admission = admission
@@ -96,6 +100,7 @@ class Router(RequestHolder):
         return sum(map(len, self._parked))
 
     def is_led(self, partition: int) -> bool:
+        """Return whether the partition has a leader that this node can reach."""
         return self._leaders[partition] is not None
 
     def is_stranded(self, partition: int) -> bool:
@@ -126,6 +131,7 @@ class Router(RequestHolder):
         )
 
     def hosts(self, partition: int) -> bool:
+        """Return whether this node has a replica of the partition."""
         return partition in self._local
 
     def leave(self, partition: int) -> None:
@@ -175,6 +181,7 @@ class Router(RequestHolder):
         self.on_refreshed()
 
     def _leader(self, partition: int) -> Leader | None:
+        """Return where the partition's requests should go: this node, the peer with the highest term, or nowhere."""
         local = self._local.get(partition)
         if local is not None and local.processor.is_leading:
             # This holds even if a peer leads in a later term: the local waiters must fail first, which is imminent.
@@ -218,6 +225,7 @@ class Router(RequestHolder):
             request.stranded(asked)
 
     def _ask_parked(self, partition: int) -> None:
+        """Send the partition's parked requests to its leader, or notify them once if it has long had none."""
         leader = self._leaders[partition]
         if leader is not None:
             parked, self._parked[partition] = self._parked[partition], {}

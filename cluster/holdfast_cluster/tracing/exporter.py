@@ -52,7 +52,7 @@ CACHED_ATTRIBUTES_MAX = 1_024
 
 
 class Exporter:
-    """Implements `trace.Spans`."""
+    """Queues finished spans and sends them to the collector in batches. Implements `trace.Spans`."""
 
     def __init__(self, options: TracingOptions) -> None:
         self._options = options
@@ -79,6 +79,7 @@ class Exporter:
 
     @property
     def dropped(self) -> int:
+        """The number of spans lost because the queue was full, the collector rejected them, or the node stopped."""
         return self._overflown + self._refused
 
     def add(self, span: Span) -> None:

@@ -33,6 +33,8 @@ _SAMPLERS = ("always_on", "always_off", "traceidratio")
 
 
 class TracingOptions(msgspec.Struct, frozen=True):
+    """The configuration of sampling and of the export to the collector."""
+
     endpoint: str = f"http://localhost:4318{PATH}"
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     resource: Mapping[str, str] = msgspec.field(default_factory=dict)
@@ -93,6 +95,7 @@ def from_environment(environment: Mapping[str, str], node: str, cluster: str) ->
 
 
 def _problem(given: _Variables, exporters: list[str], endpoint: str) -> str:
+    """Return why the configured export is not supported, or an empty string if it is."""
     if exporters != [""] and "otlp" not in exporters:
         return f"{_EXPORTER}={','.join(exporters)}: a node exports by otlp only"
     if given.of_traces("PROTOCOL") not in ("", "http/protobuf"):
@@ -142,6 +145,8 @@ def _tls(given: _Variables) -> ssl.SSLContext | None:
 
 
 class _Variables:
+    """Reads and parses the OTEL_ variables of an environment."""
+
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
 
@@ -154,6 +159,7 @@ class _Variables:
         return own if self.text(own) else f"OTEL_EXPORTER_OTLP_{what}"
 
     def of_traces(self, what: str) -> str:
+        """Return the value of an exporter option, preferring the variable for traces to the one for all signals."""
         return self.text(self.name_of_traces(what))
 
     def pairs(self, name: str) -> dict[str, str]:

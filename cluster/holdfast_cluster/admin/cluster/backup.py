@@ -40,6 +40,11 @@ async def ask_archive_name(router: Router) -> str:
 
 
 class BackupAdmin:
+    """Serves the admin operations on the continuous backup, by combining the reports of all partitions' leaders.
+
+    ``between_nodes`` has the handlers of the internal methods that nodes call on each other for that.
+    """
+
     def __init__(
         self,
         node: AdminNode,

@@ -1,4 +1,8 @@
-"""Describes the problems of a cluster, and what is being done about them, from its status."""
+"""Derives *findings* from a cluster's status: the notes, warnings and errors that `holdfast cluster status` prints.
+
+Each describes a problem and what is being done about it. A node is *silent* while the controller (the node that plans
+the placement) is not connected to it.
+"""
 
 from __future__ import annotations
 

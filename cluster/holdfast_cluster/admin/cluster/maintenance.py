@@ -45,6 +45,8 @@ MaintenanceRequest = pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.
 
 
 class ReplicaMaintenance:
+    """Runs a maintenance request on a partition's leader for all its replicas, and serves the part of the local one."""
+
     def __init__(self, node: AdminNode) -> None:
         self.others: NodeRequests | None = None
         """None in a cluster of one node."""
@@ -53,6 +55,8 @@ class ReplicaMaintenance:
     # ------------------------------------------------------------ on the leader, for all replicas
 
     async def snapshot(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
+        """Make the selected replicas write their tables to disk."""
+
         async def on_replica(name: str) -> pb.ReplicaSnapshot:
             if name == self._node.name:
                 return await self._snapshot_local(request.partition)
@@ -64,6 +68,7 @@ class ReplicaMaintenance:
         return pb.SnapshotPartitionResponse(replicas=await asyncio.gather(*replicas))
 
     async def trim(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
+        """Delete the log entries that the selected replicas have in durable tables, and that no live member lacks."""
         slowest, match = self._slowest(request.partition)
         up_to = min(match, request.up_to_index) if request.HasField("up_to_index") else match
 
@@ -82,6 +87,7 @@ class ReplicaMaintenance:
         return pb.TrimPartitionResponse(replicas=await asyncio.gather(*replicas))
 
     async def verify(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
+        """Hash the tables of all replicas at the same log index, and report whether they are equal."""
         names = sorted(self._replica(request.partition).members.members)
         for _ in range(VERIFY_ATTEMPTS_MAX):
             index = await self._upcoming_index(request.partition)

@@ -54,12 +54,15 @@ _FROM_STATES = {number: state for state, number in _STATES.items()}
 
 
 class ClusterAdmin:
+    """Implements the admin operations on nodes, the replication factor and placement."""
+
     def __init__(self, node: AdminNode) -> None:
         self._node = node
 
     # ------------------------------------------------------------ status
 
     async def status(self) -> pb.ClusterStatus:
+        """Return all nodes, each leader's report on its partition, and the problems that follow from them."""
         try:
             metadata = await self._metadata()
         except Unavailable:
@@ -144,6 +147,7 @@ class ClusterAdmin:
     # ------------------------------------------------------------ changes
 
     async def set_node_state(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
+        """Add, drain or remove a node. Raises AdminError."""
         if request.state not in _FROM_STATES:
             raise InvalidRequest(f"state must be ACTIVE, DRAINING or REMOVED, got {request.state}")
         metadata, state = await self._metadata(), _FROM_STATES[request.state]
@@ -168,6 +172,7 @@ class ClusterAdmin:
         return _node_message(metadata.view, row, 0, 0, state)
 
     async def _expect(self, metadata: Metadata, name: str) -> pb.ClusterNode:
+        """Admit a node that has not connected yet."""
         if re.fullmatch(NODE_NAME, name) is None:
             raise InvalidRequest(f"node: {name[:80]!r} is not a valid node name")
         try:
@@ -210,6 +215,7 @@ class ClusterAdmin:
         return pb.ClusterSettings(replication=request.replication)
 
     async def place_partition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
+        """Change a partition's desired leader or move one replica. The reconciler carries it out later."""
         metadata, number = await self._metadata(), self.check_partition(request.partition)
         if not request.leader and not request.target and not request.balance:
             raise InvalidRequest("leader and target are empty: there is nothing to change")
@@ -240,6 +246,7 @@ class ClusterAdmin:
         return metadata
 
     def check_partition(self, number: int) -> int:
+        """Return ``number`` if there is such a partition. Raises InvalidRequest."""
         if number >= self._node.router.partitions:
             raise InvalidRequest(f"partition: {number}; there are 0 to {self._node.router.partitions - 1}")
         return number
@@ -276,6 +283,7 @@ def _changed_placement(
 def _node_message(
     view: ClusterView, row: NodeRow, leads: int, keeps: int, state: NodeState | None = None
 ) -> pb.ClusterNode:
+    """Describe a node that leads ``leads`` partitions and hosts ``keeps``. ``state`` overrides that of the row."""
     return pb.ClusterNode(
         name=row.name,
         state=_STATES[state or row.state],

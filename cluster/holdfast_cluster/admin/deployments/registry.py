@@ -80,10 +80,14 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class Discover(Protocol):
+    """Fetches the manifest of services from the gRPC endpoint at an address."""
+
     def __call__(self, address: str, *, timeout_s: float, registered: Iterable[Service]) -> Awaitable[Manifest]: ...
 
 
 class DeploymentAdmin:
+    """Implements the admin operations on deployments and services. Changes run on the leader of partition 0."""
+
     def __init__(
         self,
         host: AdminNode,
@@ -272,14 +276,14 @@ class DeploymentAdmin:
             raise _unknown(deployment_id)
 
     def deployment(self, deployment_id: str) -> Deployment:
-        """Raises NotFound."""
+        """Return the deployment with this id. Raises NotFound."""
         found = self._host.catalog.deployments.get(deployment_id)
         if found is None:
             raise _unknown(deployment_id)
         return found
 
     def service(self, name: str) -> RegisteredService:
-        """Raises NotFound."""
+        """Return the latest revision of a service. Raises NotFound."""
         found = self._host.catalog.services.get(name)
         if found is None:
             raise NotFound(f"service {name[:80]!r} is not registered")
@@ -321,6 +325,7 @@ class DeploymentAdmin:
         return replace(planned, notes=(*planned.notes, *notes))
 
     async def _manifest(self, target: str, http: HttpEndpoint | None, registered: Iterable[Service] = ()) -> Manifest:
+        """Discover the services of the endpoint at ``target``, over HTTP or gRPC. Raises Refused or InvalidRequest."""
         if http is not None:
             _check_role(http.assume_role)
         try:

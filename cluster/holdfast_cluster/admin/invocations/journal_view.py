@@ -82,6 +82,7 @@ def _issued_at(body: bytes) -> str:
 
 
 def describe(code: int, body: bytes) -> FrameSummary:
+    """Summarize the frame with this type code and protobuf body."""
     try:
         if is_notification(code):
             return _notification(code, pb.Notification.FromString(body))
@@ -243,6 +244,8 @@ LOOK_BACK_FRAMES_MAX = 2_000
 
 
 class OpenCommand(msgspec.Struct, frozen=True):
+    """A journal command that has no result yet. ``shown`` is its summary."""
+
     code: int
     body: bytes
     shown: FrameSummary

@@ -61,7 +61,7 @@ class Position(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of_token(token: str) -> Position:
-        """Raises InvalidRequest."""
+        """Decode a page token. Raises InvalidRequest."""
         try:
             padded = token + "=" * (-len(token) % 4)
             raw = base64.b64decode(padded, altchars=b"-_", validate=True) if len(token) <= TOKEN_CHARACTERS_MAX else b""

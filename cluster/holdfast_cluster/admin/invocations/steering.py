@@ -1,7 +1,9 @@
-"""Cancels, kills, pauses, resumes, restarts and purges invocations, singly or in bulk.
+"""Cancels, kills, pauses, resumes, restarts and purges invocations, singly or in bulk. The admin API calls this
+*steering*.
 
 Each action is a command in the log of the invocation's partition, whose reply reports the outcome. The commands of a
-bulk request are submitted in batches.
+bulk request are submitted in batches. A bulk kill or cancel runs in ordered rounds, called *waves*; `waves` explains
+why.
 """
 
 from __future__ import annotations
@@ -280,6 +282,7 @@ def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuse
 
 
 def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
+    """Raise the AdminError for a reply that reports a failure. The arguments are those of `steer`."""
     match reply.outcome:
         case Outcome.NOT_FOUND:
             raise unknown_invocation(text)

@@ -52,6 +52,8 @@ DELIVERY_SECONDS_MAX = 5.0
 
 
 class ScheduleAdmin:
+    """Implements the admin operations on schedules. Each runs on the leader of the schedule's partition."""
+
     def __init__(
         self, processors: Mapping[int, PartitionProcessor], count: int, catalog: Callable[[], Catalog]
     ) -> None:
@@ -106,13 +108,13 @@ class ScheduleAdmin:
         return answer
 
     async def delete(self, name: str) -> None:
-        """Raises AdminError."""
+        """Delete a schedule, unless it is declared in code. Raises AdminError."""
         reply = await self._submit(name, lambda number: DropSchedule(schedule_id(name), request=number))
         if reply.outcome is Outcome.CONFLICT:
             raise Refused(f"schedule {name!r} is declared in the code of {reply.detail}; remove it there, or pause it")
 
     async def pause(self, name: str, paused: bool) -> pb.ScheduleState:
-        """Raises AdminError."""
+        """Pause a schedule, or resume it if ``paused`` is False. Raises AdminError."""
         await self._submit(name, lambda number: PauseSchedule(schedule_id(name), paused, number))
         return self.get(name, DUE_TIMES_DEFAULT)
 
@@ -154,7 +156,7 @@ class ScheduleAdmin:
             await asyncio.sleep(REPORT_SECONDS)
 
     def _parse_spec(self, request: pb.PutScheduleRequest) -> ScheduleSpec:
-        """Raises InvalidRequest, NotFound."""
+        """Validate the request's schedule against its handler, and convert it. Raises InvalidRequest or NotFound."""
         given = request.schedule
         try:
             resolved = self._catalog().resolve(given.service, given.handler)

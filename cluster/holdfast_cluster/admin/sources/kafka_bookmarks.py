@@ -23,7 +23,7 @@ _PREFIX = "kafka/bookmarks/"
 
 
 class BookmarkStore:
-    """Runs on the leader of partition 0."""
+    """Reads and updates the bookmarks (read positions) of Kafka subscriptions, on the leader of partition 0."""
 
     def __init__(self, processors: Mapping[int, PartitionProcessor]) -> None:
         self._processors = processors

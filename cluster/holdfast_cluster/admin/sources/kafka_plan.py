@@ -22,7 +22,7 @@ _CLUSTER, _SUBSCRIPTION = "kafka/cluster/", "kafka/subscription/"
 
 
 class KafkaAdmin:
-    """Runs on the leader of partition 0."""
+    """Reads and changes the *plan*, the stored Kafka clusters and subscriptions, on the leader of partition 0."""
 
     def __init__(self, processors: Mapping[int, PartitionProcessor], catalog: Callable[[], Catalog]) -> None:
         self._processors = processors
@@ -30,6 +30,7 @@ class KafkaAdmin:
         self._lock = asyncio.Lock()
 
     def plan(self) -> pb.KafkaPlan:
+        """Return all stored clusters and subscriptions."""
         found, storage = pb.KafkaPlan(), self._processors[CATALOG_PARTITION].storage
         for name, content in storage.scan(t.DOCUMENTS, b"", _CLUSTER.encode()):
             if name.startswith(_CLUSTER.encode()):
@@ -77,6 +78,7 @@ class KafkaAdmin:
             return pb.KafkaPlan()
 
     async def _store(self, name: str, content: bytes | None, others: int = 0) -> None:
+        """Store a document, or delete it if ``content`` is None. ``others`` counts the existing ones of its kind."""
         if len(name) > t.DOCUMENT_NAME_BYTES_MAX or not name.isascii():
             raise InvalidRequest(f"a name must be ASCII, with at most {t.DOCUMENT_NAME_BYTES_MAX} characters")
         if content is not None and len(content) > ENTRY_BYTES_MAX:

@@ -45,7 +45,10 @@ class _Report(msgspec.Struct, frozen=True):
 
 
 class SourceRegistry:
-    """Answers only on the leader of partition 0."""
+    """Derives the state of each source (a Kafka subscription or an outbox table) from the reports of its processes.
+
+    It works only on the leader of partition 0.
+    """
 
     def __init__(
         self,
@@ -142,6 +145,7 @@ class SourceRegistry:
             del reports[next(iter(reports))]
 
     def _live(self, name: str, now_ms: int) -> dict[str, _Report]:
+        """Return the recent reports on a source, by process."""
         reports = self._reports.get(name, {})
         return {process: report for process, report in reports.items() if now_ms - report.at_ms <= SILENT_MS}
 

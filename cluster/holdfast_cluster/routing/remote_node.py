@@ -1,7 +1,7 @@
 """Forwards requests and outbox messages to the leaders on other nodes, and serves those that other nodes forward.
 
 The `Router` uses this module when a client's request reaches a node that does not lead its partition. Outbox messages,
-which one partition sends to another (a call to a key there, or its result), take the same path. The messages on the wire
+which one partition sends to another (a call to a key there, or its result), take the same path. The wire messages
 are defined in `messages`::
 
     this node                     peer

@@ -212,6 +212,11 @@ class Archiver:
         """Read where the archive ends, and which snapshots it has."""
         group, run = (await self._shared.open_archive()).group(self._replica.partition), self._shared.threads.run
         snapshots, newest = await run(group.snapshots), None
+        if self.snapshots and not snapshots:
+            logger.warning("backup of %s: its snapshots have vanished from %s, so no earlier time can be restored",
+                           self._replica.name, group.archive.url)  # fmt: skip
+            self._shared.gaps += 1
+            self.snapshots = []
         try:
             newest = await run(group.snapshot, snapshots[-1]) if snapshots else None
         except BadObject as error:

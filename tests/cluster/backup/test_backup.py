@@ -51,7 +51,9 @@ async def test_a_restore_contains_what_was_written_up_to_its_time(site):
     assert await site.restored() == {"first", "second", "third"}
     assert "the earliest time" in (await site.restore("--until", "1d")).output
     assert (await site.restore("--until", "2999-01-01T00:00:00Z")).exit_code == 2
-    assert (await site.restore("--until", "12:30:00")).exit_code == 2
+    for unclear in ("12:30:00", "1798284209", "5 minutes ago", "2026-12-26 11:23:29 UTC"):
+        refused = await site.restore("--until", unclear)
+        assert (refused.exit_code, "2026-03-01T12:00:00Z" in refused.output) == (2, True)
     assert (await site.restore("--set", "node.partitions=3")).exit_code == 2
 
 
@@ -154,6 +156,7 @@ async def test_a_flush_notices_an_emptied_store_and_fills_it_again(site):
         await flush(node)
         (site.directory / "backups").rename(site.directory / "deleted")
         await flush(node)
+        assert node.backup.shared.gaps
     assert await site.restored() == {"first"}
 
 

@@ -41,14 +41,18 @@ PROGRESS_LINE_SECONDS = 5.0
 
 
 class _UntilType(WhenType):
-    """Refuses "12:30", which is meant as a time of day but would be read as a duration."""
+    """Refuses "12:30" and bare numbers, which may be meant as a time of day or a Unix time, but read as durations."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if ":" in str(value) and "-" not in str(value)[:5]:
+        text, forms = str(value).strip(), "write a time like 2026-03-01T12:00:00Z, or a duration like 5m"
+        if (":" in text and "-" not in text[:5]) or text.replace(".", "").isdigit():
+            self.fail(f"{value!r} has neither a date nor a unit; {forms}", param, ctx)
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter as error:
             self.fail(
-                f"{value!r} has no date; write a time like 2026-03-01T12:00:00Z, or a duration like 5m", param, ctx
+                error.message if "time zone" in error.message else f"{value!r} can't be read; {forms}", param, ctx
             )
-        return super().convert(value, param, ctx)
 
 
 @click.command()

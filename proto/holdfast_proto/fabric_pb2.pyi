@@ -36,6 +36,7 @@ class Hello(_message.Message):
     CHECKSUMS_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """1; the connection is refused unless both versions are equal"""
     cluster: _builtins.str
@@ -52,6 +53,8 @@ class Hello(_message.Message):
     """the sender supports checksums on later Batches; they are used if both Hellos set this"""
     format: _builtins.int
     """the newest format of the partitions' entries that the sender can read; 0 means 1"""
+    generation: _builtins.int
+    """when the sender's cluster was last restored from a backup, in ms; 0 if it never was"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -69,10 +72,11 @@ class Hello(_message.Message):
         checksums: _builtins.bool = ...,
         format: _builtins.int = ...,
         replaces: _abc.Iterable[_builtins.str] | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "incarnation", b"incarnation", "links", b"links", "node", b"node", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, forma
 from holdfast_cluster.backup.object_store import BackupError, BadObject
 from holdfast_cluster.config.config import Config
 from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
+from holdfast_log.node.succession import write_generation
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
@@ -243,6 +244,7 @@ class _Restore:
                 wal.start_group(replay.partition, start_index)
             wal.finish()
         (self._directory / RESTORED).touch(mode=0o600)
+        write_generation(FileDisk(), str(self._directory), time.time_ns() // 1_000_000)
         self._result.groups.sort(key=lambda group: group.number)
         for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
             if name.startswith(KAFKA_BOOKMARKS):

@@ -27,7 +27,14 @@ from holdfast_log.network.transport_tcp import TcpTransport
 from holdfast_log.network.transport_unix import UnixTransport
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
-from holdfast_log.node.succession import ClusterReplaced, read_predecessors, write_successor
+from holdfast_log.node.succession import (
+    ClusterReplaced,
+    ClusterRestored,
+    read_generation,
+    read_predecessors,
+    write_generation,
+    write_successor,
+)
 from holdfast_log.raft.membership import Configuration
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
@@ -68,11 +75,16 @@ class Fabric(msgspec.Struct, frozen=True):
 
 
 async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
-    """Listen for other nodes, which are dialled once the log starts. Return None for a single node. Raises OSError."""
+    """Listen for other nodes, which are dialled once the log starts. Return None for a single node.
+
+    Raises WrongDirectory or OSError.
+    """
     founders, name = parse_members(config.cluster.nodes), config.node.name
     if config.cluster.alone:
         return None
+    generation = read_generation(FileDisk(), config.node.data_dir)
     transport = await _listen(config, tls)
+    transport.set_generation(generation)
     transport.address = config.cluster.address or founders.get(name, transport.address)
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
@@ -129,7 +141,25 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, ha
         raise
     if fabric is not None:
         fabric.transport.on_replaced = partial(_stop_replaced_node, log, config.node.data_dir)
+        fabric.transport.on_later_generation = partial(_join_generation, log, fabric.transport, config.node.data_dir)
     return log
+
+
+def _join_generation(log: LogNode, transport: NetworkTransport, directory: str, generation: int) -> None:
+    """Join a restored cluster if this node has no entries, and otherwise stop.
+
+    A node that has a leader continues unconnected, so that the rehearsal of a restore can't stop a running cluster.
+    """
+    replicas = [log.group(number) for number in log.hosted]
+    if not any(replica.last_index for replica in replicas):
+        try:
+            write_generation(FileDisk(), directory, generation)
+        except OSError as error:
+            log.fail(error)
+        else:
+            transport.set_generation(generation)
+    elif all(replica.leader is None for replica in replicas):
+        log.fail(ClusterRestored(directory))
 
 
 def _stop_replaced_node(log: LogNode, directory: str, successor: str) -> None:

@@ -35,6 +35,8 @@ class Hello(msgspec.Struct, frozen=True):
     """The newest format of entries that the sender's consumers read, see `NetworkTransport.format`."""
     replaces: tuple[str, ...] = ()
     """The clusters that the sender's cluster was recovered from. Their members must stop."""
+    generation: int = 0
+    """When the sender's cluster was last restored from a backup, in ms; 0 if it never was. See `succession`."""
 
 
 class HelloRefused(LogError):
@@ -56,6 +58,7 @@ def check_hello(own: Hello, theirs: Hello, *, expected: str | None = None) -> No
         raise HelloRefused(
             f"node {theirs.node!r} belongs to cluster {theirs.cluster!r}, this node ({own.node}) to {own.cluster!r}"
         )
+    check_generation(own, theirs)
     if theirs.node == own.node:
         raise HelloRefused(f"there are two nodes with the name {own.node!r}")
     if not theirs.node or not theirs.incarnation:
@@ -64,6 +67,16 @@ def check_hello(own: Hello, theirs: Hello, *, expected: str | None = None) -> No
         raise HelloRefused(f"dialled node {expected!r} but reached node {theirs.node!r}")
     if expected is None and not dials(theirs.node, own.node):
         raise HelloRefused(wrong_direction(own.node, theirs.node))
+
+
+def check_generation(own: Hello, theirs: Hello) -> None:
+    """Raise HelloRefused unless both nodes belong to the same restore of their cluster."""
+    if theirs.generation != own.generation:
+        older, newer = (theirs, own) if theirs.generation < own.generation else (own, theirs)
+        raise HelloRefused(
+            f"node {newer.node!r} belongs to a restore from a backup, which {older.node!r} can join only with an empty "
+            "data directory"
+        )
 
 
 def wrong_direction(dialled: str, dialler: str) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from holdfast_log.node.succession import PREDECESSORS
+from holdfast_log.node.succession import GENERATION, PREDECESSORS
 from holdfast_log.raft.membership import Configuration, encode_configuration
 from holdfast_log.record import NO_PARTITION, Record, RecordKind
 from holdfast_log.runtime.disk import FileDisk
@@ -31,7 +31,7 @@ from holdfast_log.wal.wal import SEGMENT_BYTES, Wal
 TERM_MARGIN = 1_000_000
 """The new groups start this many terms after the old ones, so that no old node can become their leader."""
 
-_WRITTEN = ("partitions", "journal", "identity.json", PREDECESSORS, RESTORED)
+_WRITTEN = ("partitions", "journal", "identity.json", GENERATION, PREDECESSORS, RESTORED)
 _HARMLESS = {"lock", "lost+found"}
 
 

@@ -1,13 +1,18 @@
-"""The files that keep a cluster from running again after a recovery has replaced it with another one.
+"""The files that keep a cluster from running again after a recovery or a restore has replaced it.
 
 The new cluster has a new name, so the two never exchange a message. That alone would let a majority of the old members
 continue on their own, and run every handler a second time. So the recovered node names its predecessors in each
 `Hello`, and an old member that receives one stops and marks its directory. The recovery marks the surviving directories
 itself. An old majority that can't reach the recovered node can't be stopped in this way, or in any other.
+
+A restored cluster may keep its name, but its logs differ from the old ones in committed entries. So a restore starts a
+*generation*, identified by its time, and nodes of different generations never connect. A node without any entry adopts
+the latest generation that it meets.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from holdfast_log.runtime.files import Disk, read_file, write_file
@@ -17,6 +22,16 @@ PREDECESSORS = "replaces"
 """The file with the names of the clusters that this directory was recovered from, one per line."""
 SUCCESSOR = "replaced-by"
 """The file with the name of the cluster that has replaced this directory's cluster."""
+GENERATION = "generation"
+"""The file with the generation of this directory's data; it is absent if the cluster was never restored."""
+
+
+class ClusterRestored(WrongDirectory):
+    def __init__(self, directory: str) -> None:
+        super().__init__(
+            f"{directory} holds data from before this cluster was restored from a backup. To join the restored "
+            "cluster, start this node on an empty data directory"
+        )
 
 
 class ClusterReplaced(WrongDirectory):
@@ -44,6 +59,18 @@ def read_successor(disk: Disk, directory: str) -> str:
 
 def write_successor(disk: Disk, directory: str, cluster: str) -> None:
     write_file(disk, f"{directory}/{SUCCESSOR}", f"{cluster}\n".encode())
+
+
+def read_generation(disk: Disk, directory: str) -> int:
+    """Raises WrongDirectory if the file is damaged."""
+    text = _read(disk, f"{directory}/{GENERATION}").strip() or "0"
+    if not re.fullmatch(r"[0-9]{1,18}", text):
+        raise WrongDirectory(f"{directory}/{GENERATION} is damaged; copy it from another node of the cluster")
+    return int(text)
+
+
+def write_generation(disk: Disk, directory: str, generation: int) -> None:
+    write_file(disk, f"{directory}/{GENERATION}", f"{generation}\n".encode())
 
 
 def _read(disk: Disk, path: str) -> str:

@@ -69,6 +69,7 @@ nav:
           - long-lives.md
           - types.md
           - interceptors.md
+          - adapters.md
           - versions.md
           - testing.md
       - Connecting:

@@ -19,12 +19,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from datetime import datetime
 from random import Random
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 from uuid import UUID
 
+from holdfast.exception_type import ExceptionType
 from holdfast.handler import Handler
 from holdfast.limit import Limit
 from holdfast.retry_policy import Duration, RetryPolicy, When
@@ -38,6 +39,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 Attribute: TypeAlias = str | int | float | bool
 """The value of a search attribute, see `Context.set_attributes`."""
+_Raised: TypeAlias = type[Exception] | ExceptionType
 
 
 if TYPE_CHECKING:
@@ -151,6 +153,12 @@ class StepOptions(TypedDict, total=False):
     """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
     """The result type or a `Serde`, for functions without a return type hint."""
+    raises: _Raised | Sequence[_Raised] | None
+    """The exceptions that are recorded, and raised in the handler with their type and as TerminalErrors: classes, or
+    `ExceptionType` objects. They are retried first only if ``retry`` has ``max_attempts`` or ``max_duration``.
+    """
+    retry_if: Callable[[Any], bool] | None
+    """A function that takes an exception of ``raises`` and returns whether to retry it, within the policy's limits."""
 
 
 class Step(Protocol):

@@ -23,6 +23,7 @@ from holdfast_cluster.cli.main import cli
 API_MODULES = (
     "holdfast",
     "holdfast.testing",
+    "holdfast.adapters",
     "holdfast.asgi",
     "holdfast.aws_lambda",
     "holdfast.log",

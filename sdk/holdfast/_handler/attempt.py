@@ -272,6 +272,10 @@ class Attempt:
         self._stream.end([], encode_frame(MessageType.ERROR, error.SerializeToString()))
 
     @property
+    def context(self) -> HandlerContext | None:
+        return self._context
+
+    @property
     def is_blocked(self) -> bool:
         """Whether the handler is waiting, or has not started."""
         return self._runner is None or self._runner.is_blocked

@@ -11,6 +11,7 @@ from typing import Protocol
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.trace import Trace
+from holdfast.context import Context
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
@@ -26,6 +27,11 @@ class ActiveAttempt(Protocol):
 
     @property
     def emitter(self) -> Emitter: ...
+
+    @property
+    def context(self) -> Context | None:
+        """The handler's context; None once the attempt has ended."""
+        ...
 
     def check_features(self, what: str) -> None:
         """Raise RetryableError if some nodes are too old to do ``what``."""

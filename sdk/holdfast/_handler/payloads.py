@@ -6,11 +6,13 @@ is only used when a codec is configured.
 
 from __future__ import annotations
 
+from base64 import b64decode, b64encode
 from collections.abc import Callable
 from typing import Any
 
 from google.protobuf.message import Message
 
+from holdfast._values.wire import EXCEPTION_KEY
 from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -57,6 +59,10 @@ class AttemptPayloads:
         if is_notification(code):
             notification = pb.Notification.FromString(body)
             _convert(notification, _VALUE, codec, decode)
+            if code == MessageType.RUN_COMPLETION:
+                for item in notification.failure.metadata:
+                    if item.key == EXCEPTION_KEY and not item.value.startswith("{"):  # Plaintext is a JSON object.
+                        item.value = decode(codec, b64decode(item.value)).decode()
             return notification.SerializeToString()
         if code not in _PAYLOADS:
             return body
@@ -86,7 +92,10 @@ class AttemptPayloads:
         kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else COMMAND_MESSAGES[code]
         message = kind.FromString(frame[HEADER_BYTES:])
         if isinstance(message, pb.ProposeRunCompletionMessage) and message.HasField("failure"):
-            return frame
+            for item in message.failure.metadata:
+                if item.key == EXCEPTION_KEY:
+                    item.value = b64encode(encode(self._codec, item.value.encode())).decode()
+            return encode_frame(code, message.SerializeToString(), flags)
         _convert(message, _PAYLOADS[code], self._codec, encode)
         if code in _CALLS:
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages

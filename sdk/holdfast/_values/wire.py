@@ -10,13 +10,15 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
-from holdfast.errors import TEXT_CHARACTERS_MAX, Cancelled, InvalidValue, TerminalError, UsageError, text_of
+from holdfast.errors import TEXT_CHARACTERS_MAX, Cancelled, InvalidValue, TerminalError, UsageError, as_failure, text_of
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 
 T = TypeVar("T")
 Decode = Callable[[pb.Notification], T]
 
+EXCEPTION_KEY = "holdfast.exception"
+"""The metadata entry of a step's failure that holds a declared exception. Its value is a payload."""
 _HTTP_EXCEPTION = ("starlette.exceptions", "HTTPException")
 _TRANSIENT_STATUSES = {408, 425, 429}
 """The 4xx statuses that are transient: timeout, too early, too many requests."""
@@ -47,7 +49,7 @@ def utf8_safe(text: str) -> str:
 def from_failure(failure: pb.Failure) -> TerminalError:
     # The metadata is not passed as keywords, because it may have a key named `code`.
     error = TerminalError(failure.message, code=failure.code)
-    error.metadata = {item.key: item.value for item in failure.metadata}
+    error.metadata = {item.key: item.value for item in failure.metadata if item.key != EXCEPTION_KEY}
     return error
 
 
@@ -56,7 +58,7 @@ def terminal_cause(error: BaseException) -> TerminalError | None:
     a cancellation takes precedence among them.
     """
     if isinstance(error, TerminalError):
-        return error
+        return as_failure(error)
     if not isinstance(error, BaseExceptionGroup):
         return _from_http_exception(error)
     group = cast("BaseExceptionGroup[BaseException]", error)

@@ -15,24 +15,33 @@ from types import FrameType
 from typing import Any
 
 import holdfast_proto
+from holdfast_proto.asyncio_internals import running_loop
 
 _PACKAGES = (str(Path(__file__).parents[2]), str(Path(holdfast_proto.__file__).parent))
 _FRAMEWORK_PATHS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt.py")
 """The file at which a stack search stops, because frames further out do not belong to a handler."""
+_skipped: set[str] = set()
+"""The files and folders of adapters, which are skipped like the SDK's own."""
 
 
 class _Owners(dict[str, bool | None]):
-    """Caches the owner of each source file: True for the user, False for a library, None for the SDK and asyncio."""
+    """Caches the owner of each source file: True for the user, False for a library, None for a skipped file."""
 
     def __missing__(self, file: str) -> bool | None:
         is_library = file.startswith(_INSTALLED) or "/site-packages/" in file  # also of the user or a base environment
-        found = self[file] = None if file.startswith(_FRAMEWORK_PATHS) else not is_library
+        found = self[file] = None if file.startswith((*_FRAMEWORK_PATHS, *_skipped)) else not is_library
         return found
 
 
 OWNERS = _Owners()
+
+
+def skip_paths(paths: Iterable[str]) -> None:
+    """Skip these files and folders in all locations from now on."""
+    _skipped.update(paths)
+    OWNERS.clear()
 
 
 def is_installed(frame: FrameType) -> bool:
@@ -42,7 +51,22 @@ def is_installed(frame: FrameType) -> bool:
 
 def caller() -> str:
     """Return ``file:line, in function`` for the user's innermost frame on the current stack."""
-    return innermost(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+    found = issuing_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+    return "unknown location" if found is None else _text(found)
+
+
+def issuing_frame(frame: FrameType) -> FrameType | None:
+    """Return the frame to which an operation on the current stack is attributed, searching outwards from ``frame``.
+
+    A framework's own task has no user code on its stack. Once an adapter has asked to be skipped, the line at which the
+    handler waits is used for it.
+    """
+    found = innermost_frame(frame)
+    if not _skipped or (found is not None and is_user_code(found.f_code.co_filename)):
+        return found
+    handler: Any = getattr(running_loop(), "handler_coroutine", None)
+    waiting = _first(reversed(list(_inwards(handler))))
+    return waiting if found is None or (waiting is not None and is_user_code(waiting.f_code.co_filename)) else found
 
 
 def innermost(frame: FrameType | None) -> str:

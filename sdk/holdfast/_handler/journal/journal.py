@@ -30,7 +30,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from holdfast._handler.diagnostics.location import OWNERS, caller, innermost_frame
+from holdfast._handler.diagnostics.location import OWNERS, caller, issuing_frame
 from holdfast._handler.journal.mismatch import (
     PATCHED,
     describe,
@@ -458,7 +458,7 @@ def issued_at(depth: int) -> bytes:
     frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
     code = frame.f_code
     if not OWNERS[code.co_filename]:
-        found = innermost_frame(frame)
+        found = issuing_frame(frame)
         if found is None:
             return b""
         frame, code = found, found.f_code

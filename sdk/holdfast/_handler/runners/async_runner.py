@@ -21,7 +21,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
-from holdfast._values.wire import VOID, Decode, decode_none, from_failure
+from holdfast._values.wire import VOID, Decode, decode_none
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, set_running_loop
@@ -206,11 +206,11 @@ class AsyncFuture(_Future[T]):
     def complete(self, notification: pb.Notification) -> None:
         if self.done():
             return
-        if notification.HasField("failure"):
-            self.set_exception(from_failure(notification.failure))
-            return
         try:
-            self.set_result(self.decode(notification))
+            if notification.HasField("failure"):
+                self.set_exception(self.decode_failure(notification.failure))
+            else:
+                self.set_result(self.decode(notification))
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it
             self.set_exception(error)
 

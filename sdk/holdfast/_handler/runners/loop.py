@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from math import ceil
 from threading import get_ident
 from types import FrameType
@@ -59,6 +59,8 @@ UNWIND_AWAITS_MAX = 1_000
 """Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
 more."""
 _UNWINDING = "this attempt has ended: the handler is unwinding, and nothing more is recorded"
+INLINE_EXECUTOR: ContextVar[bool] = ContextVar("holdfast_inline_executor", default=False)
+"""Whether ``run_in_executor`` calls its function at once; see `holdfast.adapters.inline_executor`."""
 
 
 class BusyLoop(Exception):
@@ -261,7 +263,25 @@ class InvocationLoop(CustomLoop):
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         return task
 
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+        """Call the function at once if `INLINE_EXECUTOR` is set. Otherwise raise NotDurable."""
+        if not INLINE_EXECUTOR.get():
+            raise _not_durable("work in another thread (run_in_executor, asyncio.to_thread)", self.io_caller_location())
+        future: asyncio.Future[T] = self.create_future()
+        try:
+            future.set_result(copy_context().run(func, *args))  # As in a thread, it can't set the caller's variables.
+        except StopIteration as error:  # A future can't hold it.
+            raise RuntimeError("the function passed to run_in_executor raised StopIteration") from error
+        except Exception as error:  # noqa: BLE001 - the awaiter gets it
+            future.set_exception(error)
+        return future
+
     # ---------------------------------------------------------------- about the loop
+
+    @property
+    def handler_coroutine(self) -> Any:
+        """The coroutine of the handler's main task, for source locations; None once the loop is closed."""
+        return None if self._main is None else self._main.get_coro()
 
     if not TYPE_CHECKING:
         get_debug = staticmethod(bool)  # Always False. Each new future calls it, and `bool` runs in C.
@@ -420,7 +440,6 @@ def _refuse(name: str) -> Callable[..., Any]:
 
 _NETWORK, _SUBPROCESS, _FILES = "a network connection", "a subprocess", "watching a file descriptor"
 _IO = {
-    "run_in_executor": "work in another thread (run_in_executor, asyncio.to_thread)",
     "set_default_executor": "an executor",
     "run_forever": "running this event loop",
     "run_until_complete": "running this event loop",

@@ -14,7 +14,7 @@ import msgspec
 
 from holdfast._handler.diagnostics.location import innermost, is_installed
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.wire import Decode
+from holdfast._values.wire import Decode, from_failure
 from holdfast.context import Awakeable, CallFuture, Future
 from holdfast.errors import UsageError
 from holdfast_proto import protocol_pb2 as pb
@@ -39,6 +39,8 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
 
     invocation_id_future: Future[str]
     awakeable_id: str
+    decode_failure: Callable[[pb.Failure], Exception] = staticmethod(from_failure)
+    """Converts a recorded failure. A step that declares exceptions replaces it."""
 
     @property
     def invocation_id(self) -> Future[str]:

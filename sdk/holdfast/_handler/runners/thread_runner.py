@@ -24,7 +24,7 @@ from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
 from holdfast._handler.threads import Job, WorkerThreads
-from holdfast._values.wire import VOID, Decode, decode_none, from_failure
+from holdfast._values.wire import VOID, Decode, decode_none
 from holdfast.errors import AttemptStopped, NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
@@ -227,7 +227,7 @@ class BlockingFuture(DurableFuture[T]):
             return
         try:
             if notification.HasField("failure"):
-                self._error = from_failure(notification.failure)
+                self._error = self.decode_failure(notification.failure)
             else:
                 self._value = self._decode(notification)
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the waiter gets it

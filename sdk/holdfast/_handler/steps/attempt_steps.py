@@ -360,12 +360,15 @@ class AttemptSteps:
         if failure is None:
             self._schedule_retry(step, error)
         else:
-            self._propose_failure(step, failure)
+            self._propose_failure(step, failure, error)
 
-    def _propose_failure(self, step: Step, failure: TerminalError) -> None:
+    def _propose_failure(self, step: Step, failure: TerminalError, raised: BaseException | None = None) -> None:
+        """Propose the step's failure, with the exception that it ``raised`` if the step declares that."""
         proposal = pb.ProposeRunCompletionMessage(
             result_completion_id=step.completion_id, failure=wire.to_failure(failure)
         )
+        if raised is not None and step.raises is not None and raised in step.raises:
+            proposal.failure.metadata.append(step.raises.record(raised))
         step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
         self._propose(step)
 
@@ -379,6 +382,8 @@ class AttemptSteps:
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """Count a failure. Return the step's terminal error if no retry is allowed or its result is not needed."""
         step.failures += 1
+        if not step.is_last_attempt and _is_final(step, error):
+            return TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
         if not step.is_last_attempt and _may_retry(step, error, self._elapsed_ms(step)):
             return None
         message = wire.format_error(error)
@@ -480,6 +485,16 @@ def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> No
             step.failures, step.elapsed_ms = report.failures, report.elapsed_ms
         elif step.again:
             step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
+
+
+def _is_final(step: Step, error: BaseException) -> bool:
+    """Return whether the error is a declared exception that is not retried. Raises UsageError.
+
+    By default it is retried only by a policy with limits, because under any other it would never reach the handler."""
+    if step.raises is None or error not in step.raises:
+        return False
+    is_retried = isinstance(error, RetryableError) or (step.retry is not None and step.retry.ends)
+    return not step.raises.should_retry(error, default=is_retried)
 
 
 def _may_retry(step: Step, error: BaseException, elapsed_ms: int) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 
 from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
+from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.resources import needs_resources
 from holdfast._handler.threads import Job, describe
 from holdfast._values.hints import result_serde
@@ -100,6 +101,7 @@ class Step(msgspec.Struct, eq=False):
     retry: RetryPolicy | None = None
     timeout_seconds: float | None = None
     limit: Limit | None = None
+    raises: DeclaredExceptions | None = None
     command_index: int = 0
     failures: int = 0  # number of failed executions so far
     elapsed_ms: int = 0  # from its first execution until `started_ms`

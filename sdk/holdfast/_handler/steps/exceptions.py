@@ -1,0 +1,230 @@
+"""Records the exceptions that a step declares with ``raises``, and rebuilds them for the handler.
+
+The step fails with an ordinary failure, which has one more metadata entry: a `_Record` as JSON. The handler never gets
+the original object, only what is rebuilt from that entry, so the first run and every replay see the same exception.
+
+A recorded name only selects among the classes that the running code declares. Nothing is imported, and no constructor
+is called. An undeclared subclass arrives as its nearest declared base, because a search of ``__subclasses__()`` would
+depend on what each process happens to have imported.
+
+The rebuilt exception is also a TerminalError, so sagas, exception groups and the end of a handler need no special case.
+If its class is no longer declared, the handler gets the plain TerminalError. Should the handler then take another path
+than the recorded one, replay reports a journal mismatch.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from inspect import iscoroutinefunction
+from types import MemberDescriptorType, new_class
+from typing import Any, cast
+
+import msgspec
+
+from holdfast._handler.diagnostics.location import caller
+from holdfast._values import wire
+from holdfast.context import StepOptions
+from holdfast.errors import Cancelled, InvalidValue, RebuiltException, TerminalError, UsageError, text_of
+from holdfast.exception_type import ExceptionType
+from holdfast_proto import protocol_pb2 as pb
+
+ATTRIBUTES_BYTES_MAX = 64 * 1024
+"""Most bytes of one exception's attributes and arguments. Every replay reads them again."""
+TEXT_CHARACTERS_MAX = 16_384
+"""Longest recorded ``str()`` of an exception."""
+CLASSES_MAX = 1_000
+"""Most cached classes of rebuilt exceptions."""
+_TERMINAL_ATTRIBUTES = ("message", "code", "metadata")
+_HEAP_TYPE = 1 << 9
+"""The flag of classes that are not built into the interpreter."""
+
+
+class _Record(msgspec.Struct):
+    """The stored form of an exception. Journals contain it, so its field names must not change."""
+
+    classes: list[tuple[str, str]]  # module and name of each declared class that it is an instance of, nearest first
+    text: str  # its str()
+    plain: dict[str, Any] = {}  # attributes that are plain JSON, including `args`
+    typed: dict[str, str] = {}  # attributes with a declared type, serialised and in base64
+    omitted: dict[str, str] = {}  # for each other attribute, why it is not recorded
+
+
+class DeclaredExceptions:
+    """The options ``raises`` and ``retry_if`` of one step."""
+
+    __slots__ = ("_retry_if", "_types")
+
+    def __init__(self, types: list[ExceptionType], retry_if: Callable[[Any], object] | None) -> None:
+        self._types = {each.kind: each for each in types}
+        self._retry_if = retry_if
+
+    def __contains__(self, error: BaseException) -> bool:
+        return any(kind in self._types for kind in type(error).__mro__)
+
+    def should_retry(self, error: BaseException, default: bool) -> bool:
+        """Return whether a declared exception is retried. Raises UsageError if ``retry_if`` fails."""
+        if self._retry_if is None:
+            return default
+        try:
+            return bool(self._retry_if(error))
+        except Exception as problem:
+            raise UsageError(
+                f"retry_if raised {wire.format_error(problem)} for {wire.format_error(error)}"
+            ) from problem
+
+    def record(self, error: BaseException) -> pb.FailureMetadata:
+        """Return the metadata entry for a declared exception."""
+        declared = [self._types[kind] for kind in type(error).__mro__ if kind in self._types]
+        classes = [(each.kind.__module__, each.kind.__qualname__) for each in declared]
+        record = _Record(classes, text_of(error)[:TEXT_CHARACTERS_MAX])
+        serdes = {name: serde for each in reversed(declared) for name, serde in each.attributes.items()}
+        values = dict(_attributes(error))
+        sized: list[tuple[int, str, Any]] = []
+        for name in values | serdes:
+            try:
+                if name in serdes:
+                    content = serdes[name].serialize(getattr(error, name))
+                    serdes[name].deserialize(content)
+                    value = b64encode(content).decode()
+                else:
+                    value = values[name]
+                text = json.dumps(value)
+                if json.loads(text) != value:  # such as a tuple, or a dict with integer keys
+                    raise TypeError(name)
+                sized.append((len(text) + len(name), name, value))
+            except Exception as problem:  # noqa: BLE001 - the reason is recorded, and must not hide the step's error
+                record.omitted[name] = (
+                    f"it does not fit its declared type ({type(problem).__name__})"
+                    if name in serdes
+                    else f"it is not plain JSON; declare its type with ExceptionType({classes[0][1]}, {name}=...)"
+                )
+        total = 0
+        for size, name, value in sorted(sized):  # Smallest first, so that a large body does not displace a status.
+            total += size
+            if total > ATTRIBUTES_BYTES_MAX:
+                record.omitted[name] = f"it has {size:,} bytes, and the limit for all is {ATTRIBUTES_BYTES_MAX:,}"
+            else:
+                (record.typed if name in serdes else record.plain)[name] = value
+        return pb.FailureMetadata(key=wire.EXCEPTION_KEY, value=json.dumps(msgspec.structs.asdict(record)))
+
+    def rebuild(self, failure: pb.Failure) -> Exception:
+        """Return the exception for a step's recorded failure. Raises InvalidValue if the code can't read it."""
+        terminal = wire.from_failure(failure)
+        stored = next((item.value for item in failure.metadata if item.key == wire.EXCEPTION_KEY), None)
+        if stored is None:
+            return terminal
+        try:
+            record = msgspec.convert(json.loads(stored), _Record)
+        except (ValueError, msgspec.ValidationError) as error:
+            raise InvalidValue("a step's recorded exception can't be read: is the app's codec missing?") from error
+        declared = [found for module, name in record.classes if (found := self._find(module, name)) is not None]
+        if not declared:
+            return terminal
+        serdes = {name: serde for each in reversed(declared) for name, serde in each.attributes.items()}
+        values, omitted = record.plain, record.omitted
+        for name, content in record.typed.items():
+            if name in serdes:
+                what = f"the attribute {name} of {declared[0].kind.__name__}"
+                values[name] = wire.read_value(serdes[name], b64decode(content), what)
+            else:
+                omitted[name] = "its type is no longer declared"
+        return _build(declared[0].kind, terminal, record.text, values, omitted)
+
+    def _find(self, module: str, name: str) -> ExceptionType | None:
+        """Return the declared class with this name. The module only breaks ties, so that a class may move."""
+        named = [each for kind, each in self._types.items() if kind.__qualname__ == name]
+        if len(named) > 1:
+            named = [each for each in named if each.kind.__module__ == module]
+        return named[0] if named else None
+
+
+def declared_exceptions(options: StepOptions) -> DeclaredExceptions | None:
+    """Validate the options ``raises`` and ``retry_if``. Return None if nothing is declared. Raises UsageError."""
+    given: Any = options.get("raises")
+    retry_if: Any = options.get("retry_if")
+    if given is None:
+        given = ()
+    entries = cast("list[Any]", given) if isinstance(given, list | tuple) else [given]
+    types = [each if isinstance(each, ExceptionType) else ExceptionType(each) for each in entries]
+    for each in types:
+        _check_class(each.kind)
+    if len({(each.kind.__module__, each.kind.__qualname__) for each in types}) < len(types):
+        raise UsageError(f"raises has two entries with the same module and class name, in {caller()}")
+    if retry_if is not None:
+        if not types:
+            raise UsageError(f"retry_if applies to the exceptions in `raises`, but none is declared, in {caller()}")
+        if not callable(retry_if) or isinstance(retry_if, type) or iscoroutinefunction(retry_if):
+            raise UsageError(f"retry_if must be a plain function that returns a bool, got {retry_if!r}, in {caller()}")
+    return DeclaredExceptions(types, retry_if) if types else None
+
+
+def _check_class(kind: Any) -> None:
+    """Raise UsageError unless exceptions of this class can be rebuilt."""
+    shown = repr(kind)
+    if not (isinstance(kind, type) and issubclass(kind, Exception)):
+        raise UsageError(f"raises takes subclasses of Exception, got {shown}, in {caller()}")
+    if issubclass(kind, Cancelled | StopIteration | StopAsyncIteration):
+        raise UsageError(f"raises can't take {shown}, which has a meaning of its own in a handler, in {caller()}")
+    try:
+        _allocate(kind)
+    except TypeError as error:
+        raise UsageError(
+            f"raises can't take {shown}, which can't be rebuilt ({error}), in {caller()}: catch it in the step, and "
+            "raise an exception of your own"
+        ) from error
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _rebuilt_class(kind: type[Exception]) -> type[Any]:
+    """Return a class with the name of ``kind`` that inherits from it and from TerminalError. Raises TypeError."""
+    bases: tuple[type, ...] = (kind, TerminalError)
+    if issubclass(TerminalError, kind):
+        bases = (TerminalError,)
+    elif issubclass(kind, TerminalError):
+        bases = (kind,)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    return new_class(kind.__name__, (RebuiltException, *bases), exec_body=lambda body: body.update(names))
+
+
+def _allocate(kind: Any) -> Any:
+    """Return an empty rebuilt exception, without calling its class's constructors. Raises TypeError."""
+    rebuilt = _rebuilt_class(kind)
+    builtin: Any = rebuilt
+    while builtin.__flags__ & _HEAP_TYPE:
+        builtin = builtin.__base__
+    return builtin.__new__(rebuilt)
+
+
+def _build(
+    kind: type[Exception], terminal: TerminalError, text: str, values: dict[str, Any], omitted: dict[str, str]
+) -> Exception:
+    """Create the exception. Its own attributes take precedence over those of TerminalError with the same names."""
+    error = _allocate(kind)
+    is_terminal = issubclass(kind, TerminalError)
+    state: dict[str, Any] = error.__dict__
+    state.update(_recorded_text=text, _omitted=omitted, _recorded_failure=None if is_terminal else terminal)
+    state.update({name: getattr(terminal, name) for name in _TERMINAL_ATTRIBUTES if not hasattr(kind, name)})
+    if is_terminal:
+        values |= {name: getattr(terminal, name) for name in _TERMINAL_ATTRIBUTES}
+    for name, value in {"args": [text], **values}.items():
+        with suppress(AttributeError):  # A read-only property computes its value from the other attributes.
+            object.__setattr__(error, name, value)  # The class may be frozen.
+    return cast("Exception", error)
+
+
+def _attributes(error: BaseException) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of an exception's arguments, slots (such as ``errno``) and other attributes."""
+    yield "args", list(error.args)
+    slots = (
+        name for kind in type(error).__mro__ for name, each in vars(kind).items() if type(each) is MemberDescriptorType
+    )
+    # A TerminalError's own attributes are in the failure already.
+    skipped = _TERMINAL_ATTRIBUTES if isinstance(error, TerminalError) else ()
+    for name in (*slots, *vars(error)):
+        if not name.startswith("__") and name not in skipped and name not in RebuiltException.__annotations__:
+            with suppress(AttributeError):  # an empty slot
+                yield name, getattr(error, name)

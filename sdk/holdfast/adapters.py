@@ -1,0 +1,75 @@
+"""Hooks for adapters: libraries that run a framework inside a handler and turn its IO into steps."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from types import ModuleType
+
+from holdfast._handler.diagnostics.location import skip_paths
+from holdfast._handler.invocation import current
+from holdfast._handler.runners.loop import INLINE_EXECUTOR
+from holdfast.context import Context
+from holdfast.errors import Suspended
+
+__all__ = ["current_context", "inline_executor", "skip_frames"]
+
+
+def current_context() -> Context | None:
+    """Return the context of the handler that is running this code, in any of its tasks or in its thread.
+
+    The result is None in a step and outside of handlers, where code may do IO directly. In the cleanup code of a
+    handler whose attempt has ended, this raises like an operation of the context, so that an adapter does not mistake
+    that code for code outside a handler.
+    """
+    invocation, is_handler = current()
+    if invocation is None or not is_handler:
+        return None
+    attempt = invocation.active_attempt
+    context = None if attempt is None else attempt.context
+    if context is None:
+        raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
+    return context
+
+
+def skip_frames(*modules: ModuleType | str) -> None:
+    """Leave these modules out of the source locations in journals and error messages, for the whole process::
+
+        skip_frames(__name__)
+
+    Pass imported modules or their names; a package includes its submodules. A command that a framework issues from a
+    task of its own is attributed to the line at which the handler waits. Tracebacks stay complete. Raises ValueError
+    for a module that is not imported or has no source file.
+    """
+    paths: list[str] = []
+    for given in modules:
+        module = sys.modules.get(given) if isinstance(given, str) else given
+        if not isinstance(module, ModuleType):
+            raise ValueError(f"skip_frames takes imported modules or their names, got {given!r}")
+        if hasattr(module, "__path__"):
+            paths += (folder + os.sep for folder in module.__path__)
+        elif file := getattr(module, "__file__", None):
+            paths.append(file)
+        else:
+            raise ValueError(f"skip_frames can't skip the module {module.__name__}, which has no source file")
+    skip_paths(paths)
+
+
+@contextmanager
+def inline_executor() -> Generator[None]:
+    """Within this block, call the functions passed to ``run_in_executor`` and ``asyncio.to_thread`` at once, on the
+    handler's event loop, instead of refusing them::
+
+        with inline_executor():
+            await graph.ainvoke(question)
+
+    The functions are handler code: they run again in each replay, so they must be deterministic and must not block.
+    Tasks that are created in the block inherit the setting. It has no effect in steps or outside of handlers.
+    """
+    token = INLINE_EXECUTOR.set(True)
+    try:
+        yield
+    finally:
+        INLINE_EXECUTOR.reset(token)

@@ -1,4 +1,7 @@
-"""Checks of the limits that a deployment declares, made when it is registered."""
+"""Checks the concurrency and rate limits that a deployment's code declares, when the deployment is registered.
+
+`check_limits` refuses declarations that can't work. The other functions yield warnings for the operator.
+"""
 
 from __future__ import annotations
 

@@ -41,18 +41,29 @@ class Manifest(Protocol):
     """An endpoint's discovery response, with its names, types and limits already validated."""
 
     @property
-    def sdk(self) -> str: ...
+    def sdk(self) -> str:
+        """The name and version of the endpoint's SDK."""
+
     @property
-    def min_protocol_version(self) -> int: ...
+    def min_protocol_version(self) -> int:
+        """The lowest version of the service protocol that the endpoint supports."""
+
     @property
-    def max_protocol_version(self) -> int: ...
+    def max_protocol_version(self) -> int:
+        """The highest version of the service protocol that the endpoint supports."""
+
     @property
-    def services(self) -> tuple[Service, ...]: ...
+    def services(self) -> tuple[Service, ...]:
+        """The services that the endpoint offers."""
+
     @property
-    def http(self) -> HttpEndpoint | None: ...
+    def http(self) -> HttpEndpoint | None:
+        """The connection options of an HTTP endpoint; None for sessions over gRPC."""
 
 
 class RegistrationOutcome(Enum):
+    """The effect of a registration on the catalog; see the table in the module's docstring."""
+
     CREATED = "created"
     UNCHANGED = "unchanged"
     OVERWRITTEN = "overwritten"
@@ -93,7 +104,11 @@ def plan_registration(
     breaking: bool = False,
     metadata: tuple[tuple[str, str], ...] = (),
 ) -> Registration:
-    """Plan a registration, or raise IncompatibleDeployment. ``id`` is used if the deployment is new."""
+    """Plan a registration, or raise IncompatibleDeployment. ``id`` is used if the deployment is new.
+
+    ``force`` overwrites the deployment even if it is unchanged. ``force`` and ``breaking`` both allow a service to
+    change its type, for example from a virtual object to a workflow.
+    """
     known = catalog.by_address(address)
     services = _services(catalog, known, manifest)
     if known is not None and not force and _is_same(known, services, manifest.http):
@@ -152,6 +167,7 @@ def plan_move(
 
 
 def _missing(moved: Deployment, manifest: Manifest) -> Iterable[str]:
+    """Describe each service and handler of ``moved`` that the manifest lacks or offers with another type."""
     offered = {service.name: service for service in manifest.services}
     for service in moved.services:
         there = offered.get(service.name)
@@ -209,6 +225,7 @@ def _check_protocol(manifest: Manifest, address: str) -> None:
 
 
 def _check_types(catalog: Catalog, manifest: Manifest) -> None:
+    """Raise IncompatibleDeployment if the manifest changes the type of a registered service."""
     for service in manifest.services:
         registered = catalog.services.get(service.name)
         if registered is not None and registered.service.type is not service.type:

@@ -1,4 +1,4 @@
-"""The rule that applies to a limit, looked up by the limit's name.
+"""Looks up the numbers (concurrency and rate) of a flow-control limit by the limit's name.
 
 A limit's numbers come from the first of these that has any:
 
@@ -84,6 +84,7 @@ class RuleBook:
         return tuple(sorted(uses, key=lambda use: (use.name in self._own_names, width(use.name), use.name)))
 
     def _look_up(self, name: str) -> tuple[Limit | None, Use]:
+        """Return what the code declares for ``name``, or None, and the limit as it applies without a step's numbers."""
         found = self._cache.get(name)
         if found is None:
             declared, default = self._declared.get(name), NO_LIMIT
@@ -122,6 +123,7 @@ def matches(texts: Sequence[str], name: str) -> bool:
 
 
 def _fits(pattern: str, segment: str) -> bool:
+    """Return whether one segment of an operator's pattern matches a segment of a name. ``*`` matches no scope."""
     if pattern == "*":
         return not segment.startswith(SCOPE)
     return segment.startswith(pattern[:-1]) if pattern.endswith("*") else segment == pattern

@@ -1,4 +1,7 @@
-"""Schedules as endpoints and operators send them, checked against the handler that they call."""
+"""Validates a schedule that an app declares or an operator sends, and converts it between protobuf and `ScheduleSpec`.
+
+The checks depend on the handler that the schedule calls, and on the schedule of the same name that it replaces.
+"""
 
 from __future__ import annotations
 
@@ -137,6 +140,7 @@ def _check_numbers(where: str, given: ep.Schedule) -> None:
 
 
 def _key(where: str, given: ep.Schedule, handler: str, type: HandlerType, workflow_default: str) -> str | None:
+    """Return the key of the schedule's target, or None for a plain service. Raises ScheduleRefused."""
     key = given.key if given.HasField("key") else ""
     if type is HandlerType.SERVICE:
         if key:

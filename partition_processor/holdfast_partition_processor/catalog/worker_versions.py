@@ -1,7 +1,8 @@
 """Plans the registration of a version of workers, and the rollback to one.
 
-A version is a deployment whose address is ``worker://VERSION``. Its first worker creates it, which makes it the latest.
-Later workers change nothing, so a restart can't reorder the versions. Only `plan_rollback` does that.
+A worker is an app process that connects to the cluster instead of listening. A version is a deployment whose address is
+``worker://VERSION``. Its first worker creates it, which makes it the latest. Later workers change nothing, so a restart
+can't reorder the versions. Only `plan_rollback` does that.
 """
 
 from __future__ import annotations
@@ -81,6 +82,7 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
 
 
 def _differences(known: Deployment, manifest: Manifest) -> Iterator[str]:
+    """Describe how a worker's services differ from those registered for its version."""
     registered = {service.name: service for service in known.services}
     offered = {service.name: service for service in manifest.services}
     for name in sorted(registered.keys() - offered.keys()):

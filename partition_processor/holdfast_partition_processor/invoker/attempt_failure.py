@@ -121,12 +121,14 @@ def from_long_journal(journal_bytes: int, limit: int) -> Failed:
 
 
 def from_inactivity(quiet_ms: int, settings: Settings) -> Failed:
+    """Describe an attempt that was asked to suspend, and then sent nothing until its abort timeout."""
     limits = f"inactivity_timeout {settings.inactivity_timeout_ms} ms, abort_timeout {settings.abort_timeout_ms} ms"
     what = f"the endpoint did not suspend: no frame for {quiet_ms / 1000:g} s after it was asked to ({limits})"
     return Failed(Failure(ABORT_TIMED_OUT, what))
 
 
 def from_reset(reset: ep.Reset) -> Failed:
+    """Describe an attempt that the endpoint has aborted with a Reset frame."""
     return Failed(Failure(reset.code or GENERIC, f"the endpoint reset the attempt: {reset.message}"))
 
 

@@ -80,14 +80,16 @@ def eager_state(
 class OpeningHost(Protocol):
     """The operations of the partition that opening an attempt needs."""
 
-    def now_ms(self) -> int: ...
+    def now_ms(self) -> int:
+        """Return the time on the partition's clock."""
 
     def behind(self, format_needed: int) -> list[str]:
         """Return the nodes that may be unable to read this format, see `release`."""
 
     def read_state(
         self, service: str, key: str, names: Sequence[bytes] | None
-    ) -> Iterable[tuple[bytes, bytes | Expiring]]: ...
+    ) -> Iterable[tuple[bytes, bytes | Expiring]]:
+        """Return the unexpired state of one object: all of it, or those of ``names`` that exist."""
 
 
 class Opener:
@@ -107,6 +109,7 @@ class Opener:
         return is_large((name, state_value(row) or b"") for name, row in rows)
 
     def read_state(self, target: Target, settings: Settings) -> EagerState:
+        """Return the state to send with the start of an attempt, and charge it to `state_reads`."""
         if target.key is None:
             return NO_STATE
         names = None if settings.state_sent is None else [name.encode() for name in settings.state_sent]
@@ -117,7 +120,10 @@ class Opener:
         return state
 
     def frames(self, attempt: Attempt, journal: bytes, state: EagerState, predecessor: int = 0) -> bytes:
-        """Return Open, Start and the journal. For Restate's SDKs, the request's head takes the place of Open."""
+        """Return Open, Start and the journal. For Restate's SDKs, the request's head takes the place of Open.
+
+        ``predecessor`` is the id of the stream behind which a pipelined call runs, or 0; see `pipeline`.
+        """
         row, protocol, now_ms = attempt.invocation, attempt.protocol, self._host.now_ms()
         text_id = encode_invocation_id(row.id)
         key = split(row.target.key)[1] if row.target.key else ""

@@ -1,4 +1,6 @@
-"""The attempts that wait for a slot. One that expires or comes under other limits before it is sent is withdrawn.
+"""The invoker's queue of attempts that wait for a *slot*, one of the places for attempts that may run at once.
+
+An attempt that expires or comes under other limits before it is sent is withdrawn.
 
 A free slot goes to the waiting service that holds the fewest, so slow handlers can't crowd out fast ones. Within a
 service, invocations that have already run go first. The others follow by priority and fairness key, because attempts
@@ -108,6 +110,7 @@ class AttemptQueue:
         return True
 
     def expire_unsent(self) -> None:
+        """End the expired invocations whose attempts have not been sent yet, a bounded number at a time."""
         if not self.may_expire:
             return
         unsent = (each for each in list(self._attempts.values()) if each.phase in (QUEUED, WAITING))

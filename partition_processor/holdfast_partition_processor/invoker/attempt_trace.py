@@ -110,6 +110,7 @@ class AttemptTrace:
 
     @property
     def for_callees(self) -> bytes:
+        """The encoded headers that make this attempt's span the parent of a callee."""
         return context_headers(self.context)
 
     def record_commands(self, frames: tuple[StoredFrame, ...]) -> None:

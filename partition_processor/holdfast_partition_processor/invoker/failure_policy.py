@@ -1,4 +1,7 @@
-"""Decides what follows the failure of an attempt or of a step, and counts the failure."""
+"""Applies a handler's retry policy to the failure of an attempt or of a step, and counts the failure for the metrics.
+
+The calculation itself is in `attempt_failure`. This module supplies its settings, time and random jitter.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ from holdfast_partition_processor.model.invocation import Invocation
 
 
 class FailurePolicy:
+    """The retry decisions of one partition's invoker, which shares this object with `StepRetries`."""
+
     def __init__(
         self, host: InvokerHost, catalog: Callable[[], Catalog], counts: AttemptCounts, rng: random.Random
     ) -> None:
@@ -28,7 +33,10 @@ class FailurePolicy:
         return self._host.now_ms()
 
     def decide(self, attempt: Attempt, failed: Failed, invocation: Invocation, progressed: bool) -> AttemptFailed:
-        """Apply the handler's retry policy to a failure, with the counts in ``invocation``."""
+        """Return the command for a failure under the handler's retry policy, with the counts in ``invocation``.
+
+        ``progressed`` is whether the attempt has stored a command, in which case this failure counts as the first.
+        """
         return attempt_failure.command(
             failed,
             invocation,
@@ -48,7 +56,9 @@ class FailurePolicy:
             self._counts.on_failed(invocation, command)
 
     def is_limited(self, invocation: Invocation) -> bool:
+        """Return whether the invocation holds permits, or the current rules put it under other limits."""
         return invocation.permits_held > 0 or self._host.has_other_limits(invocation)
 
     def is_stopped(self, invocation: Invocation) -> bool:
+        """Return whether the current rules set one of the invocation's limits to 0."""
         return self._host.is_stopped(invocation)

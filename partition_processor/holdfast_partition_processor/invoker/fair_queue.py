@@ -1,6 +1,7 @@
-"""The order in which one service's waiting work is served, and the position that a new arrival would get in it.
+"""The order in which the invoker starts one service's queued attempts, and the position that a new one would get.
 
-The order is that of a limit's queue: by priority, and round robin between the fairness keys of one priority.
+The order is that of a limit's queue: by priority, and round robin between the fairness keys of one priority. A fairness
+key, such as a tenant's name, groups the calls that share one place in each round.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class _Lane(Generic[T]):
 
 
 class Backlog:
-    """Counts waiting items by priority and fairness key."""
+    """Counts waiting items by priority and fairness key, to estimate the position of a new one in a `FairQueue`."""
 
     __slots__ = ("_by_key", "_by_priority")
 

@@ -1,4 +1,8 @@
-"""The interfaces through which an invoker uses its partition and the node's sessions."""
+"""The protocols through which an invoker, which runs a partition's attempts, reaches the rest of the node.
+
+`InvokerHost` is its partition's log and tables, implemented by `leader.leadership.LeaderHost`. `Sessions` is the node's
+connections to apps.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
         command was not accepted.
         """
 
-    def is_frozen(self, invocation_id: bytes) -> bool: ...
+    def is_frozen(self, invocation_id: bytes) -> bool:
+        """Return whether the invocation must not progress: it is about to be killed, or its partition is paused."""
 
     def has_other_limits(self, invocation: Invocation) -> bool:
         """Return whether the partition's rules put the invocation under other limits than its row names."""
@@ -38,8 +43,11 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
 class Sessions(Protocol):
     """The operations of `EndpointSessions` that an invoker needs."""
 
-    def open(self, address: str, user: StreamUser) -> None: ...
-    def withdraw(self, address: str, user: StreamUser) -> None: ...
-    def broadcast(
-        self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None
-    ) -> None: ...
+    def open(self, address: str, user: StreamUser) -> None:
+        """Request a stream to the app at ``address``. ``user`` is notified when it opens or fails."""
+
+    def withdraw(self, address: str, user: StreamUser) -> None:
+        """Cancel an `open` whose stream has not been opened yet."""
+
+    def broadcast(self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
+        """Call ``call`` with each session of the app at ``address`` except ``skip``, trying for up to ``seconds``."""

@@ -59,6 +59,7 @@ class IdlePreemption:
             self._preempt(queued)
 
     def _preempt(self, wanted: int) -> None:
+        """Ask up to ``wanted`` attempts that have had no activity since the previous poll to suspend."""
         seen, self._seen = self._seen, {}
         for attempt in list(self._active.values()):
             if wanted and _may_be_idle(attempt):

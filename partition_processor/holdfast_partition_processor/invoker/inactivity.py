@@ -58,6 +58,7 @@ class InactivityMonitor:
         self._on_tick()
 
     def _check(self, attempt: Attempt) -> None:
+        """Act on an inactive attempt: fail it, ask it to suspend, or search for a queued call that it waits for."""
         assert attempt.resolved is not None
         if attempt.stored_bytes < attempt.submitted_bytes or (attempt.is_parked and not attempt.must_suspend):
             attempt.quiet_since_ms = self.now_ms  # The endpoint is waiting for the node.

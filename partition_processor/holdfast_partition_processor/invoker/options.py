@@ -1,4 +1,4 @@
-"""The limits and intervals of an invoker."""
+"""The settings of an invoker, the part of a partition's leader that runs attempts of handlers at their endpoints."""
 
 from __future__ import annotations
 

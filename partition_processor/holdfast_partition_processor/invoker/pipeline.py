@@ -52,10 +52,17 @@ class PipelineHost(Protocol):
 class PipelineOwner(AttemptOwner, Protocol):
     """The operations of the invoker that pipelines need."""
 
-    def may_follow(self, attempt: Attempt, predecessor: Attempt) -> bool: ...
-    def send_opening(self, attempt: Attempt, predecessor: int) -> None: ...
-    def assign_slot(self, attempt: Attempt) -> None: ...
-    def discard(self, attempt: Attempt) -> None: ...
+    def may_follow(self, attempt: Attempt, predecessor: Attempt) -> bool:
+        """Return whether a queued call may run in its predecessor's app, on its predecessor's state."""
+
+    def send_opening(self, attempt: Attempt, predecessor: int) -> None:
+        """Send a queued call's first frames, to run behind the stream ``predecessor``. Raises FrameTooLarge."""
+
+    def assign_slot(self, attempt: Attempt) -> None:
+        """Assign to a speculative attempt the slot that its predecessor has left."""
+
+    def discard(self, attempt: Attempt) -> None:
+        """End a speculative attempt whose commands `apply` will ignore."""
 
 
 class Pipelines:
@@ -177,6 +184,7 @@ class Pipeline:
             self._is_releasing = False
 
     def confirm(self, row: Invocation) -> None:
+        """Turn the oldest speculative attempt into an ordinary one, because its call now holds the object."""
         attempt = self._speculative.popleft()
         assert (row.id, row.attempt) == (attempt.invocation.id, 1), "calls get the object in the order of its inbox"
         attempt.invocation = row
@@ -187,6 +195,7 @@ class Pipeline:
         self._forget_if_empty()
 
     def interrupt(self) -> None:
+        """Drop the waiting attempts and discard the speculative ones."""
         if self._waiting:
             self._drop(self._waiting[0])
         while self._speculative:

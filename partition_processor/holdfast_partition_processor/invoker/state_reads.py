@@ -18,6 +18,8 @@ ITERATION_BYTES_MAX = 1_000 * VALUE_BYTES
 
 
 class StateReads:
+    """One partition's budget for reading large states, and the attempts that wait for the next loop iteration."""
+
     def __init__(self) -> None:
         self.is_exhausted = False
         """Whether the budget of this loop iteration is used up."""

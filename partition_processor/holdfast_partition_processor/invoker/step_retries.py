@@ -49,10 +49,17 @@ STOPPED_POLL_MS = 1_000
 class RetryOwner(Protocol):
     """The operations of the invoker that retries need."""
 
-    def send(self, attempt: Attempt, frames: bytes) -> None: ...
-    def half_close(self, attempt: Attempt) -> None: ...
-    def fail_in_step(self, attempt: Attempt, failed: Failed) -> None: ...
-    def continue_parked(self, attempt: Attempt) -> None: ...
+    def send(self, attempt: Attempt, frames: bytes) -> None:
+        """Send frames to the attempt's app."""
+
+    def half_close(self, attempt: Attempt) -> None:
+        """Ask the app to suspend the attempt as soon as it must wait."""
+
+    def fail_in_step(self, attempt: Attempt, failed: Failed) -> None:
+        """End the attempt because of a step's failure."""
+
+    def continue_parked(self, attempt: Attempt) -> None:
+        """Send a further request for an attempt in request-response mode; see `continuations`."""
 
 
 class _BackOff(NamedTuple):
@@ -68,17 +75,17 @@ class StepRetries:
         self._owner = owner
         self._policy = policy
         self._attempt = attempt
-        self._due_ms: dict[int, int] = {}  # end of the latest back-off of each failed step that has no result
-        self._stored_at: dict[int, int] = {}  # by step to retry, the `stored_bytes` at which its failure is durable
-        self._unsubmitted: list[int] = []  # steps whose `_stored_at` is not known yet
-        self._backing_off: list[_BackOff] = []  # a heap
-        self._due: list[_BackOff] = []  # back-offs that are over
+        self._due_ms: dict[int, int] = {}  # By failed step without a result, the end of its latest back-off.
+        self._stored_at: dict[int, int] = {}  # By step to retry, the `stored_bytes` at which its failure is durable.
+        self._unsubmitted: list[int] = []  # Steps whose `_stored_at` is not known yet.
+        self._backing_off: list[_BackOff] = []  # A heap of the back-offs that are not over.
+        self._due: list[_BackOff] = []  # Back-offs that are over.
         self._timer: asyncio.TimerHandle | None = None
-        self._final: Failed | None = None  # ends the attempt as soon as no step runs
-        self._not_retried: set[int] = set()  # steps whose failure ends the attempt
-        self._is_idle = False  # no step runs
+        self._final: Failed | None = None  # The failure that ends the attempt as soon as no step runs.
+        self._not_retried: set[int] = set()  # Steps whose failure ends the attempt.
+        self._is_idle = False  # Whether no step runs.
         self._linger_until_ms = 0
-        self._added_bytes = 0  # by which stored reports exceed the frames that the app sent
+        self._added_bytes = 0  # The bytes by which stored reports exceed the frames that the app sent.
         self._last_failed: Failed | None = None
         if (last := attempt.invocation.last_failure) is not None:
             self._last_failed = Failed(last.failure, related=(last.related_index, last.related_name, last.related_type))
@@ -248,6 +255,7 @@ class StepRetries:
         return max(due_ms - self._policy.now_ms(), 1) * failures > IN_PLACE_MS_MAX
 
     def _release_due(self) -> None:
+        """Let the app run the steps again whose back-off is over and whose failure is stored."""
         ready = [each.step for each in self._due if self._stored_at[each.step] <= self._attempt.stored_bytes]
         if not ready:
             return

@@ -1,4 +1,7 @@
-"""Waits for the end of step threads for which permits were retained; see `limits.retained_permits`."""
+"""Asks an app to report when the thread of an abandoned step has ended, so that the step's permits can be released.
+
+A thread can't be stopped, so it keeps counting under its limits; see `machine.limits.retained_permits`.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,11 @@ from holdfast_proto.session import Session, SessionStream
 
 
 class ThreadWatches:
-    """Each watch is a stream of its own, on the session of the attempt, because it may outlast the attempt.
+    """The open watches of one invoker. A watch is one request to an app to report the end of a step's threads.
 
-    ``on_ended`` is called once for each watch, with its invocation and step."""
+    Each watch is a stream of its own, on the session of the attempt, because it may outlast the attempt. ``on_ended``
+    is called once for each watch, with its invocation and step.
+    """
 
     def __init__(self, on_ended: Callable[[bytes, int], None]) -> None:
         self._on_ended = on_ended

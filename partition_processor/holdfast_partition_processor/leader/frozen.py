@@ -22,6 +22,8 @@ FREEZE_SECONDS = 30.0
 
 
 class FrozenInvocations:
+    """The frozen invocations of one led partition, and the actions that are held back for them."""
+
     def __init__(self) -> None:
         self._held: dict[bytes, list[Callable[[], None]]] = {}
         """The frozen invocations, each with the actions that are held back, in order."""
@@ -30,6 +32,7 @@ class FrozenInvocations:
         self._timer: asyncio.TimerHandle | None = None
 
     def freeze(self, ids: Iterable[bytes]) -> None:
+        """Freeze these invocations for FREEZE_SECONDS from now, renewing any existing freeze."""
         deadline = asyncio.get_running_loop().time() + FREEZE_SECONDS
         for invocation_id in ids:
             self._held.setdefault(invocation_id, [])

@@ -1,4 +1,4 @@
-"""Maintains the limits whose state a led partition stores.
+"""The background work of a partition's leader for the concurrency and rate limits that the partition owns.
 
 **Changed rules.** When the catalog has changed, and when leadership starts, the catalog's rules are copied into the
 partition's log. The limits in use are then compared with the rules, a page at a time, so that a queue does not wait for
@@ -48,7 +48,7 @@ LIMITS_MAX = 10_000
 
 
 class LimitMaintenance:
-    """Lives for one term of a partition's leader."""
+    """Proposes rule updates, permit releases and promotions of waiters, for one term of a partition's leader."""
 
     def __init__(self, processor: PartitionProcessor, flows: Callable[[], FlowRules]) -> None:
         self._processor = processor
@@ -96,6 +96,7 @@ class LimitMaintenance:
         self._scan = asyncio.get_running_loop().call_soon(self._scan_page, b"")
 
     def served(self, action: LimitServed) -> None:
+        """Count the waiters that a limit has served, and promote one of a lower priority at each interval."""
         limit, count = action.limit, self._served.pop(action.limit, 0) + action.count
         if count >= LOW_PRIORITY_INTERVAL:
             self._promote(limit, count // LOW_PRIORITY_INTERVAL)

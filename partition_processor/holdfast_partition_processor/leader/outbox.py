@@ -1,4 +1,8 @@
-"""Ships the rows of a partition's OUTBOX table to their target partitions, and has acknowledged rows deleted."""
+"""Sends the messages in a partition's OUTBOX table to the other partitions that they are addressed to.
+
+When a target's log has a message, the leader proposes `OutboxShipped`, which deletes its row. `machine.delivery`
+describes how the target applies each message once.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ REPORT_SECONDS = 0.05
 
 
 class Outbox:
-    """Lives for one term of a partition's leader."""
+    """Ships one partition's outbox for one term of its leader, with an `OrderedSender` per target partition."""
 
     def __init__(
         self,
@@ -88,6 +92,7 @@ class Outbox:
             self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
 
     def _report(self) -> None:
+        """Propose `OutboxShipped` for each target that has acknowledged further messages."""
         self._report_timer = None
         try:
             for target, sender in sorted(self._senders.items()):

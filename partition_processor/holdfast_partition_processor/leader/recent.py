@@ -19,6 +19,8 @@ Creation = tuple[int, bytes]
 
 
 class RecentInvocations:
+    """The creation times and ids of a partition's newest invocations, for one term of its leader."""
+
     def __init__(self) -> None:
         self._created: deque[Creation] = deque(maxlen=RETAINED_MAX)
         self._older: list[Creation] = []  # A heap of the newest rows from the scan, the oldest first.

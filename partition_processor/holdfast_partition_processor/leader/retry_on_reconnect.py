@@ -31,7 +31,7 @@ PAUSE_SECONDS = 0.01
 
 
 class RetryOnReconnect:
-    """Lives for one term of a partition's leader."""
+    """Tracks the invocations that wait for an unreachable endpoint, for one term of a partition's leader."""
 
     def __init__(
         self,
@@ -77,6 +77,7 @@ class RetryOnReconnect:
         self._wake(self._waiting.pop(address, {}))
 
     def _wake(self, waiting: dict[bytes, None]) -> None:
+        """Fire the retry timers of a batch of these invocations, and schedule the next batch."""
         if self._closed:
             return
         now, later = self._processor.clock_ms(), asyncio.get_running_loop().call_later

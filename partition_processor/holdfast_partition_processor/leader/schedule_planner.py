@@ -54,6 +54,8 @@ def call_of(catalog: Catalog, spec: ScheduleSpec) -> ResolvedCall:
 
 
 class SchedulePlanner:
+    """Builds the `ScheduleFired` commands that the leader's timer service proposes."""
+
     def __init__(self, storage: Storage, clock_ms: Callable[[], int], catalog: Callable[[], Catalog]) -> None:
         self._storage = storage
         self._clock_ms = clock_ms
@@ -103,7 +105,7 @@ def _postponed(row: Schedule, fired_ms: int, now_ms: int, problem: str) -> Sched
 
 
 class Due(NamedTuple):
-    """The fields of a `ScheduleFired`."""
+    """The due times to run now, and the schedule's progress afterwards. The fields are those of `ScheduleFired`."""
 
     due: tuple[int, ...]
     queued: bool

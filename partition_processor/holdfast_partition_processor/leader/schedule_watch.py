@@ -31,6 +31,8 @@ PAUSE_SECONDS = 0.005
 
 
 class Condition(Enum):
+    """A reason why a schedule needs an operator's attention."""
+
     BLOCKED = "blocked"
     """The leader cannot compute the schedule's due times, or the limits of its runs."""
     FAILED = "failed"
@@ -42,12 +44,16 @@ class Condition(Enum):
 
 
 class Report(NamedTuple):
+    """One schedule's name, the explanation of its condition, and the time at which the report is dropped."""
+
     schedule: str
     reason: str
     expires_ms: int = t.TIME_MS_MAX
 
 
 class ScheduleWatch:
+    """The reports about the schedules of one led partition."""
+
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._reports: dict[tuple[Condition, str, str], dict[bytes, Report]] = {}
@@ -64,6 +70,7 @@ class ScheduleWatch:
         self._reports.clear()
 
     def changed(self, change: ScheduleChanged) -> None:
+        """Update the reports of a schedule whose row was created, changed or deleted."""
         before, after = change.before, change.after
         reports = () if after is None else _reports_of(after)
         current = {key: report for key, report in reports if report.expires_ms > self._swept_ms}
@@ -115,6 +122,7 @@ def count_runs(counts: PartitionCounts, change: ScheduleChanged) -> None:
 
 
 def _gap_size(row: Schedule) -> int:
+    """Return the number of missed due times in the schedule's ``gap``."""
     assert row.gap is not None, "a gap is replaced, never removed"
     first_ms, last_ms = row.gap
     if row.spec.every_ms:
@@ -143,4 +151,5 @@ def _reports_of(row: Schedule) -> Iterator[tuple[tuple[Condition, str, str], Rep
 
 
 def _expires_ms(row: Schedule, noticed_ms: int) -> int:
+    """Return when the report of a skipped or missed run expires; see REPORTED_MS."""
     return t.TIME_MS_MAX if row.last_due_ms < noticed_ms and row.wake_ms else noticed_ms + REPORTED_MS

@@ -68,7 +68,10 @@ class HandlerStalls:
 
 
 class StalledInvocations:
-    """Lives for one term of a partition's leader."""
+    """The stalled invocations of one partition, for one term of its leader.
+
+    It also owns the trackers of the newest invocations (``recent``) and of the schedules (``schedules``).
+    """
 
     def __init__(self, storage: Storage, reconnects: RetryOnReconnect | None = None) -> None:
         self.handlers: dict[tuple[str, str], HandlerStalls] = {}
@@ -84,6 +87,7 @@ class StalledInvocations:
         self.schedules.start()
 
     def changed(self, row: Invocation) -> None:
+        """Update the tracking from an invocation's new row."""
         if not row.has_started and row.status is not Status.COMPLETED:
             self.recent.created(row)
             return

@@ -57,6 +57,8 @@ class SubmitTimer(Protocol):
 
 
 class TimerService:
+    """Fires the durable timers of one partition, for one term of its leader."""
+
     def __init__(
         self,
         storage: Storage,
@@ -118,6 +120,7 @@ class TimerService:
             self._wake.cancel()
 
     def _refill(self) -> None:
+        """Read the next timers from the table into the empty heap, and advance the horizon."""
         assert not self._heap
         assert self._horizon is not None
         self._heap = [key for key, _ in self._storage.scan(t.TIMERS, b"", self._horizon, self._window)]
@@ -146,6 +149,7 @@ class TimerService:
         return 0.0 if is_late or self._accepted_before <= accepted else CLEANUP_PAUSE_SECONDS
 
     def _is_late(self, now_ms: int) -> bool:
+        """Return whether the oldest deferred cleanup timer is more than CLEANUP_LATE_MS_MAX overdue."""
         return now_ms - int.from_bytes(self._deferred[0][:DUE_BYTES], "big") > CLEANUP_LATE_MS_MAX
 
     def _fire(self) -> None:
@@ -172,6 +176,7 @@ class TimerService:
             self._sleep()
 
     def _take_due(self) -> list[TimerFired | ScheduleFired]:
+        """Remove the next batch of due timers from memory, and return the commands that fire them."""
         now = self._clock_ms()
         due: list[TimerFired | ScheduleFired] = []
         schedules = deferred = 0

@@ -1,4 +1,8 @@
-"""The requests on this node that wait for a command's reply, an invocation's result, or more items of its stream."""
+"""The registry of client requests that wait at a partition's leader.
+
+A request waits for a command's reply, for an invocation's result, or for more items of an invocation's stream. The
+partition's processor notifies it when it carries out the corresponding action.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,11 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 class Waiter(Protocol):
     """Waits for a reply or a result. Each wait ends with exactly one of these calls, on the event loop's thread."""
 
-    def replied(self, reply: Reply) -> None: ...
+    def replied(self, reply: Reply) -> None:
+        """Handle the reply to the command that carried this waiter's request number."""
 
-    def completed(self, result: InvocationCompleted) -> None: ...
+    def completed(self, result: InvocationCompleted) -> None:
+        """Handle the result of the awaited invocation."""
 
     def lost(self, error: LogError) -> None:
         """End all waits of this waiter: the replica has lost leadership or closed, or the log refused the command
@@ -27,10 +33,13 @@ class Reader(Protocol):
     def on_stream_items(self) -> None:
         """Handle new items in the stream, or the end of the invocation."""
 
-    def lost(self, error: LogError) -> None: ...
+    def lost(self, error: LogError) -> None:
+        """End the wait, because the replica has lost leadership or closed."""
 
 
 class Waiters:
+    """The waiters of one partition, by request number and by invocation id. The ``take_`` methods remove them."""
+
     def __init__(self) -> None:
         self._requests: dict[int, Waiter] = {}
         self.invocations: dict[bytes, list[Waiter]] = {}
@@ -39,6 +48,7 @@ class Waiters:
         self._last_request = 0
 
     def next_request(self, waiter: Waiter) -> int:
+        """Register ``waiter`` for a reply, and return the number for the command's ``request`` field."""
         self._last_request += 1
         self._requests[self._last_request] = waiter
         return self._last_request
@@ -54,6 +64,7 @@ class Waiters:
             waiting.append(waiter)
 
     def forget(self, invocation_id: bytes, waiter: Waiter | Reader) -> None:
+        """Remove a waiter or reader of this invocation, if it is registered."""
         _forget(self.invocations, invocation_id, waiter)
         if self.readers:
             _forget(self.readers, invocation_id, waiter)

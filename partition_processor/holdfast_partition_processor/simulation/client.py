@@ -97,6 +97,7 @@ class Client:
         )
 
     def ask(self) -> None:
+        """Send the call as a new try, unless it has its result, and retry if no response arrives in time."""
         if self.result is not None:
             return
         self._tries += 1
@@ -122,17 +123,20 @@ class Client:
         return True
 
     def accepted(self, reply: Reply) -> None:
+        """Record the leader's reply to the call's `Invoke`."""
         self._history.note(f"call {self.call.number}: {reply.outcome.value}")
         if reply.outcome is Outcome.PREVIOUSLY_ACCEPTED or reply.detail == DUPLICATE_REQUEST:
             self.milestones.reach("asked again after it was accepted")
 
     def finished(self, result: InvocationCompleted) -> None:
+        """Record the call's result, and have it checked. Only the first one counts."""
         if self.result is None:
             self._history.note(f"call {self.call.number} has its result")
         self._on_result(result)
         self.result = result
 
     def failed(self, number: int) -> None:
+        """Schedule a retry, because try ``number`` has failed."""
         self._time.call_later(RETRY_SECONDS, lambda: self.retry(number))
 
 
@@ -146,6 +150,7 @@ class ClientRequest:
         self._client = client
 
     def submit(self, processor: PartitionProcessor) -> None:
+        """Submit the call and wait for its result. This runs in the process of the node that received the try."""
         client = self._client
         try:
             known = processor.result(client.id) if processor.is_leading and client._tries > 1 else None
@@ -179,6 +184,7 @@ def operate(work: Operate, client: Client, cluster: Cluster) -> None:
 
 
 def edit_state(work: Edit, partitions: int, cluster: Cluster) -> None:
+    """Try once to store the edit's number in the object's state, as an operator would."""
     target, value = target_of(work.key), (EDITED_KEY, str(work.number).encode())
     command = EditState(target.service, work.key, (value,), (), False, EDIT_REQUEST + work.number)
     _submit_once(command, partition_of_id(invocation_id_of(target, None, bytes(24)), partitions), cluster)

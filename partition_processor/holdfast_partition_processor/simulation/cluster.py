@@ -21,6 +21,8 @@ NOTICE_SECONDS = 0.0005
 
 
 class SimulatedCluster:
+    """The nodes, network and endpoint of one simulation run, built from the plan's settings."""
+
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.env = env = Environment(plan)

@@ -44,6 +44,7 @@ def node_name(number: int) -> str:
 
 
 def log_options(settings: Settings) -> LogOptions:
+    """Return the options of a node's log for the plan's settings."""
     alone = settings.nodes == 1
     return LogOptions(
         segment_bytes=settings.segment_bytes,
@@ -186,6 +187,8 @@ class WatchedLog:
 
 
 class WatchedConsumer:
+    """A proxy for a `LogConsumer` that passes committed entries to ``on_entries``, which checks and applies them."""
+
     def __init__(self, consumer: LogConsumer, on_entries: OnEntries) -> None:
         self._consumer = consumer
         self._on_entries = on_entries

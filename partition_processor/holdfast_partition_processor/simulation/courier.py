@@ -25,7 +25,8 @@ class Receiver(Protocol):
     process: Process | None
 
     @property
-    def processors(self) -> list[PartitionProcessor]: ...
+    def processors(self) -> list[PartitionProcessor]:
+        """The node's processors, by partition."""
 
 
 FindLeader = Callable[[int], Receiver | None]
@@ -62,6 +63,8 @@ class SimulatedCourier:
 
 
 class _Session:
+    """A simulated connection to one target partition's leader. ``over`` is called when it has failed."""
+
     def __init__(
         self,
         process: Process,

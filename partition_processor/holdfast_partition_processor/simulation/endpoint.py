@@ -1,4 +1,7 @@
-"""The simulated endpoint that all nodes share: a separate process with one stream per running attempt."""
+"""The simulated endpoint: the app's process, which runs the handlers for all simulated nodes.
+
+Each running attempt has one stream, with a node's invoker at one end and a `HandlerRun` at the other.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,15 @@ UNREACHABLE = 503
 
 
 class Connection(Protocol):
+    """An open stream, as far as the endpoint needs it when it crashes."""
+
     def disconnect(self) -> None:
         """Report to the node that the endpoint's process has ended."""
 
 
 class Endpoint:
+    """The app's process, which can crash and restart. ``latency`` returns the delay of a message, in seconds."""
+
     def __init__(
         self,
         time: VirtualTime,
@@ -143,6 +150,7 @@ class EndpointStream:
     # ------------------------------------------------------------ the endpoint's end
 
     def answer(self, frames: bytes) -> None:
+        """Send the handler's frames to the node."""
         self._to_node.put(lambda: self._process.run(lambda: self._received(frames)))
 
     def disconnect(self) -> None:

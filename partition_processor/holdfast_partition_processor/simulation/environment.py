@@ -19,6 +19,13 @@ EPOCH_MS = 1_700_000_000_000
 
 
 class Environment:
+    """The shared state of one simulation run.
+
+    ``history`` logs the run's events, and ``milestones`` counts the notable situations that it has reached. The
+    invariants are checked by ``groups`` for each Raft group, ``ledger`` for the public log, and ``services`` for
+    invocations. ``violation`` is the first broken invariant.
+    """
+
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.settings: Settings = plan.settings
@@ -31,6 +38,7 @@ class Environment:
         self.violation: Violation | None = None
 
     def rng(self, *concern: object) -> random.Random:
+        """Return a random generator seeded by the plan and ``concern``, so that one concern's draws affect no other."""
         return seeded_rng(self.plan.seed, *concern)
 
     def now_ms(self) -> int:

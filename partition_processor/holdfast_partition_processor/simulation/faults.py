@@ -1,4 +1,4 @@
-"""Injects each kind of fault into the simulated cluster."""
+"""Injects the faults of a simulation plan into the simulated cluster. `plan` describes each kind of fault."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from holdfast_partition_processor.simulation.node import SimulatedNode
 
 
 def inject(fault: p.Fault, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
+    """Start a fault now and, if it has a duration, schedule its end."""
     match fault:
         case p.EndpointDown():
             cluster.endpoint.crash()
@@ -76,6 +77,7 @@ def _inject_into_node(fault: NodeFault, node: SimulatedNode, cluster: SimulatedC
 
 
 def _cut(fault: p.Cut, cluster: SimulatedCluster) -> None:
+    """Cut the network links that the fault names, and heal them after its duration."""
     names = [(node_name(one), node_name(other)) for one in fault.senders for other in fault.receivers if one != other]
     links = [*names, *((other, one) for one, other in names)] if fault.both else names
     number = cluster.network_faults.cut(links, noticed=fault.noticed)

@@ -33,9 +33,14 @@ _STEP_LIMIT_JSON = json.dumps({"name": STEP_LIMIT, "at_once": 1})
 class RunChecks(Protocol):
     """Observes the attempts, steps and wake-ups of handlers."""
 
-    def on_attempt(self, invocation: bytes, attempt: int, commands: list[tuple[int, bytes]]) -> None: ...
-    def on_step(self, invocation: bytes, attempt: int, completion: int) -> None: ...
-    def on_awake(self, invocation: bytes, due_ms: int) -> None: ...
+    def on_attempt(self, invocation: bytes, attempt: int, commands: list[tuple[int, bytes]]) -> None:
+        """Check an attempt that starts. ``commands`` are the type and body of each command in its journal."""
+
+    def on_step(self, invocation: bytes, attempt: int, completion: int) -> None:
+        """Check a step that starts to run. ``completion`` is its completion id."""
+
+    def on_awake(self, invocation: bytes, due_ms: int) -> None:
+        """Check a handler that wakes from a sleep which was due at ``due_ms``."""
 
 
 class EndpointEnvironment(Protocol):
@@ -53,6 +58,12 @@ Waits = Generator[int, pb.Notification, None]
 
 
 class HandlerRun:
+    """Runs the `Program` of one attempt. ``answer`` sends frames to the node.
+
+    With a ``predecessor``, the attempt is speculative (see `invoker.pipeline`): it starts on the state that the
+    predecessor leaves, and runs no step until the node confirms it.
+    """
+
     def __init__(
         self, env: EndpointEnvironment, answer: Callable[[bytes], None], predecessor: HandlerRun | None
     ) -> None:
@@ -60,8 +71,8 @@ class HandlerRun:
         if predecessor is not None:
             predecessor.successor = self
         self._is_speculative = predecessor is not None
-        self._state: dict[bytes, bytes] | None = None  # None until the start message or the predecessor provides it
-        self._held_step: Callable[[], None] | None = None  # starts the step that waits for the confirmation
+        self._state: dict[bytes, bytes] | None = None  # None until the start message or the predecessor provides it.
+        self._held_step: Callable[[], None] | None = None  # Starts the step that waits for the confirmation.
         self._env = env
         self._answer: Callable[[bytes], None] | None = answer
         self._attempt = 0
@@ -163,6 +174,7 @@ class HandlerRun:
         self._run_until_blocked(None)
 
     def _run_until_blocked(self, notification: pb.Notification | None) -> None:
+        """Resume the program with ``notification``, until it ends or needs a completion that has not arrived."""
         assert self._waits is not None
         try:
             while True:
@@ -200,6 +212,7 @@ class HandlerRun:
     # ------------------------------------------------------------ the program
 
     def _handle(self, program: p.Program) -> Waits:
+        """Run the program as a generator that yields each completion id it waits for, and receives the notification."""
         assert self._state is not None
         before = after = None
         edited = 0
@@ -267,6 +280,7 @@ class HandlerRun:
         return (yield number)
 
     def _start_step(self, number: int, name: str, again: bool) -> None:
+        """Run step ``number``, or hold it while the attempt is speculative. With ``again`` it is a rerun."""
         if self._is_speculative:
             self._held_step = lambda: self._start_step(number, name, again)
             return

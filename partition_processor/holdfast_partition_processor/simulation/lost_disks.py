@@ -19,6 +19,8 @@ from holdfast_partition_processor.simulation.plan import Restore, Rot, Wipe
 
 
 class LostDisks:
+    """Carries out the faults `Rot`, `Wipe` and `Restore`, and skips those that the cluster need not tolerate."""
+
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._backups: dict[Restore, Backup] = {}
@@ -53,9 +55,11 @@ class LostDisks:
         return not any(replica.trust.flagged or replica.members.returning for replica in replicas)
 
     def back_up(self, fault: Restore) -> None:
+        """Take the copy of the node's disk that ``fault`` restores later."""
         self._backups[fault] = self._cluster.nodes[fault.node].backup()
 
     def lose(self, fault: Rot | Wipe, node: SimulatedNode) -> None:
+        """Damage or wipe the node's disk, if the cluster must tolerate that."""
         if not self._may_be_lost(node):
             return
         self._lose(node)
@@ -65,6 +69,7 @@ class LostDisks:
             node.replace_disk(None, fault.down_seconds)
 
     def restore(self, fault: Restore, node: SimulatedNode) -> None:
+        """Heal the cluster, and then replace the node's disk by its older copy, if the cluster must tolerate that."""
         if not self._may_be_lost(node):
             return
         self._returning = node
@@ -99,10 +104,12 @@ class LostDisks:
         return [node.components.log.group(group).raft.configuration for node in self._cluster.nodes if node.components]
 
     def _was_checked_by_peers(self, node: SimulatedNode) -> bool:
+        """Return whether the node is running, and has its peers' verdicts on its disk for all groups."""
         components, groups = node.components, self._cluster.env.groups
         return components is not None and not any(components.log.group(group).trust.awaited for group in groups)
 
 
 def _tolerates_loss(configuration: Configuration, node: str) -> bool:
+    """Return whether every voter set of the configuration that contains ``node`` has another voter."""
     voters = configuration.voters
     return all(len(half) >= 2 for half in (voters.incoming, voters.outgoing) if node in half)

@@ -70,6 +70,8 @@ class Backup:
 
 
 class SimulatedNode:
+    """One machine of the simulated cluster. It starts and ends node processes, and reports their work to the checks."""
+
     def __init__(
         self,
         env: Environment,
@@ -328,6 +330,7 @@ class SimulatedNode:
         return self._env.settings.network_ms * self._courier_rng.random() / 500
 
     def _on_point(self, point: str) -> None:
+        """Count that the process has reached a named crash point, and crash it if a fault from `arm` is due."""
         for place, (crash, left) in enumerate(self._armed):
             if crash.point == point:
                 self._armed[place] = (crash, left - 1)
@@ -340,6 +343,7 @@ class SimulatedNode:
     # ------------------------------------------------------------ observation
 
     def _check(self) -> None:
+        """Check the Raft invariants, and report any failure of a replica or processor that no fault explains."""
         if self.components is None:
             return
         for number, group in self._env.groups.items():

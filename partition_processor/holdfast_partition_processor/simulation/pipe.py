@@ -9,6 +9,8 @@ from holdfast_log.runtime.virtual_time import VirtualTime
 
 
 class Pipe:
+    """Models one direction of a TCP connection: each delivery is delayed, and none overtakes another."""
+
     def __init__(self, time: VirtualTime, seconds: Callable[[], float]) -> None:
         """``seconds`` returns the latency of the next delivery."""
         self._time = time
@@ -17,6 +19,7 @@ class Pipe:
         self._in_flight: deque[Callable[[], object]] = deque()
 
     def put(self, arrive: Callable[[], object]) -> None:
+        """Call ``arrive`` after a delay, and after all earlier deliveries."""
         now = self._time.now()
         self._last_arrival = max(self._last_arrival, now + self._seconds())
         self._in_flight.append(arrive)

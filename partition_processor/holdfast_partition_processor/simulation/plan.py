@@ -118,6 +118,8 @@ class Members(msgspec.Struct, frozen=True, omit_defaults=True, tag="members"):
 
 
 class MoveLeader(msgspec.Struct, frozen=True, omit_defaults=True, tag="move_leader"):
+    """An operator asks a group's leader, once, to transfer its leadership to node ``to``."""
+
     at: float
     group: int
     to: int
@@ -165,6 +167,8 @@ class Stop(msgspec.Struct, frozen=True, omit_defaults=True, tag="stop"):
 
 
 class Pause(msgspec.Struct, frozen=True, omit_defaults=True, tag="pause"):
+    """The process is frozen for ``seconds``, as by SIGSTOP."""
+
     at: float
     node: int
     seconds: float
@@ -216,6 +220,8 @@ class ClockJump(msgspec.Struct, frozen=True, omit_defaults=True, tag="clock_jump
 
 
 class EndpointDown(msgspec.Struct, frozen=True, omit_defaults=True, tag="endpoint_down"):
+    """The app's process crashes, and restarts after ``seconds``."""
+
     at: float
     seconds: float
 
@@ -289,6 +295,8 @@ Fault: TypeAlias = (
 
 
 class Plan(msgspec.Struct, frozen=True):
+    """Everything that determines one run. ``steps`` is the length of its fault phase, in units of STEP_SECONDS."""
+
     seed: int
     steps: int
     settings: Settings

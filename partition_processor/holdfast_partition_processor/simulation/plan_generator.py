@@ -1,6 +1,7 @@
-"""Generates a plan from a seed.
+"""Generates the plan of a simulation run from a seed: the cluster's settings, the clients' work and the faults.
 
-Each seed has its own mix of faults and its own limits, which may be tiny or generous (swarm testing).
+Each seed has its own mix of faults and its own limits, which may be tiny or generous (swarm testing). A ``draw_``
+function picks a value at random. The *storm* is the phase of a run in which faults are injected.
 """
 
 from __future__ import annotations
@@ -286,6 +287,7 @@ def draw_kinds(rng: random.Random, settings: p.Settings) -> list[str]:
 
 
 def draw_fault(rng: random.Random, kind: str, at: float, aimed: float, settings: p.Settings) -> p.Fault:
+    """Draw a fault of the given kind. ``aimed`` is the probability that a crash waits for one of POINTS."""
     node = rng.randrange(settings.nodes)
     down = rng.choice((0.0, 0.05, 0.5, 2.0))
     match kind:

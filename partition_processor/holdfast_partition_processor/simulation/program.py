@@ -41,6 +41,8 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True, tag="run"):
 
 
 class Sleep(msgspec.Struct, frozen=True, omit_defaults=True, tag="sleep"):
+    """A durable sleep of ``ms`` milliseconds."""
+
     ms: int
 
 
@@ -69,6 +71,8 @@ Step: TypeAlias = Read | Write | Run | Sleep | CallHandler | Send | Fail
 
 
 class Program(msgspec.Struct, frozen=True):
+    """The steps that a simulated handler performs, in order."""
+
     steps: tuple[Step, ...]
 
 
@@ -90,6 +94,7 @@ decode_output = msgspec.json.Decoder(Output).decode
 
 
 def target_of(key: str | None) -> CommandTarget:
+    """Return the handler of the counter object ``key``, or of the unkeyed service if ``key`` is None."""
     if key is None:
         return CommandTarget(GREETER, "run", None, HandlerType.SERVICE)
     return CommandTarget(COUNTER, "run", key, HandlerType.EXCLUSIVE)

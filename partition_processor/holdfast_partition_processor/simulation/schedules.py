@@ -39,6 +39,7 @@ class ScheduleCreator:
         self._time = time
 
     def ask(self) -> None:
+        """Send the request that creates the schedule, and repeat it until it has a reply."""
         if not self.done:
             self._cluster.ask(self._partition, self._submit)
             self._time.call_later(RESPONSE_TIMEOUT_SECONDS, self.ask)
@@ -60,6 +61,7 @@ class ScheduleCreator:
 
 
 def is_over(row: Schedule) -> bool:
+    """Return whether the schedule has no further due time, no active run and no queued run."""
     return not (row.wake_ms or row.running or row.waiting)
 
 

@@ -84,7 +84,7 @@ class Reference:
 
 
 class ServiceChecks:
-    """Implements `RunChecks`."""
+    """Checks the rules in the module's table during one simulation run. Implements `RunChecks`."""
 
     def __init__(self, partitions: int, milestones: Milestones) -> None:
         self.results: dict[bytes, InvocationCompleted] = {}
@@ -92,8 +92,8 @@ class ServiceChecks:
         self._partitions = partitions
         self._references = [self._new_reference(partition) for partition in range(partitions)]
         self._numbers: dict[bytes, int] = {}  # Each object's number, by row group.
-        self._edits: dict[bytes, list[int]] = {}  # by group, the numbers of its edits in the order of the log
-        self._edits_before: dict[bytes, int] = {}  # by invocation, how many edits preceded its first attempt
+        self._edits: dict[bytes, list[int]] = {}  # By group, the numbers of its edits in the order of the log.
+        self._edits_before: dict[bytes, int] = {}  # By invocation, how many edits preceded its first attempt.
         self._journals: dict[bytes, tuple[int, list[tuple[int, bytes]]]] = {}  # The last attempt and its journal.
 
     def _new_reference(self, partition: int) -> Reference:
@@ -137,6 +137,7 @@ class ServiceChecks:
             self._check_rows(partition)
 
     def _track_edits(self, batch: Batch, action: object) -> None:
+        """Record the operators' edits of each object, and how many preceded each call's first attempt."""
         if type(action) is Reply and action.request > EDIT_REQUEST:
             edit = next(each for each in batch.commands if type(each) is EditState and each.request == action.request)
             self._edits.setdefault(t.object_group(edit.service, edit.key), []).append(action.request - EDIT_REQUEST)
@@ -205,6 +206,7 @@ class ServiceChecks:
         require(emitted == expected, "stream whole", f"{invocation_id.hex()[:16]} emitted {emitted}, not {expected}")
 
     def _completed(self, reference: Reference, action: InvocationCompleted) -> None:
+        """Record an invocation's result, and check its stream and the state that it read."""
         if action.id in self.results:
             return  # A client has repeated its request.
         self.results[action.id] = action
@@ -293,6 +295,7 @@ class ServiceChecks:
         return left
 
     def check_at_rest(self) -> None:
+        """Check the tables and the schedules' runs, once all work has finished."""
         for partition in range(self._partitions):
             self._check_rows(partition)
         check_runs([reference.storage for reference in self._references], self.milestones)

@@ -1,6 +1,6 @@
-"""Shrinks a failing plan to a small one that violates the same rule.
+"""Shrinks the plan of a failed simulation run to a small one that violates the same invariant (its ``rule``).
 
-The result has fewer faults, less work, a shorter storm, and default settings wherever they still fail.
+The result has fewer faults, less work, a shorter phase of faults, and default settings wherever they still fail.
 """
 
 from __future__ import annotations

@@ -43,6 +43,8 @@ class TablesImage:
 
 
 class _Copy(msgspec.Struct):
+    """The content of a snapshot file."""
+
     partition: int
     applied_index: int
     content: Content
@@ -160,6 +162,7 @@ class StoredRows:
         yield from sorted(group for group in reader()[self._name] if group >= start and group.startswith(prefix))
 
     def merged(self, before: Groups, changes: Mapping[bytes, Changes], dropped: set[bytes]) -> Groups:
+        """Return the table's content after an overlay's changes, leaving ``before`` unchanged."""
         after = dict(before)
         for group, changed in changes.items():
             rows = {} if group in dropped else dict(after.get(group, {}))

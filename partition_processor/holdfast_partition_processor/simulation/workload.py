@@ -24,7 +24,7 @@ READ_RECORDS = 64
 
 
 class Workload:
-    """Implements `client.Cluster` and `producer.Logs`."""
+    """The clients and operators of one simulation run. Implements `client.Cluster` and `producer.Logs`."""
 
     def __init__(self, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
         self._lost_disks = lost_disks
@@ -37,6 +37,7 @@ class Workload:
 
     @property
     def finished(self) -> bool:
+        """Whether every call has its result, every append is acknowledged, and every schedule is created."""
         return (
             all(client.result is not None for client in self.clients.values())
             and all(producer.idle for producer in self.producers.values())
@@ -103,6 +104,7 @@ class Workload:
             self._run_on_node(node, lambda: ask(node.processors[partition]))
 
     def ask_log(self, ask: LogRequest) -> None:
+        """Run ``ask`` on a node's public log, preferably the leader's. The request may be lost."""
         leading = [
             node for node in self._running_nodes() if node.components is not None and node.components.public_log.serves
         ]
@@ -151,6 +153,7 @@ class Workload:
             return  # The trim is best effort.
 
     def _read(self, work: p.ReadLog) -> None:
+        """Read the public log at a node, and check that it has every record that was acknowledged before."""
         node = self._cluster.nodes[work.node]
         asked_at = self._env.ledger.acknowledged
 

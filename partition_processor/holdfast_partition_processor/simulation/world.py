@@ -1,4 +1,8 @@
-"""A complete run on virtual time: execute the plan, heal all faults, and check that all work finishes."""
+"""Runs one simulation from start to end, on virtual time.
+
+First comes the *storm*, in which the plan's work and faults are carried out. Then all faults are healed, and all work
+must finish. Finally every node loses power, and every acknowledged result must survive that.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,11 @@ LOGGERS = ("holdfast_log", "holdfast_partition_processor")
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The outcome of a run. ``rule`` and ``what`` are empty if no invariant was violated."""
+    """The outcome of a run. ``rule`` names the violated invariant and ``what`` explains it; both are empty if none was.
+
+    ``digest`` is a hash of the run's history, and ``last`` has the history's last lines after a violation.
+    ``milestones`` counts the notable situations that the run reached.
+    """
 
     seed: int
     steps: int
@@ -138,6 +146,7 @@ class World:
         self._compare_tables()
 
     def _until(self, condition: Callable[[], bool], when: str) -> None:
+        """Advance time until ``condition`` holds. Otherwise raise a "stuck" violation that quotes ``when``."""
         end = self.time.now() + QUIET_SECONDS_MAX
         while not condition():
             next_poll = self.time.now() + POLL_INTERVAL_SECONDS
@@ -147,6 +156,7 @@ class World:
                 self._raise_violation()
 
     def _at_rest(self) -> bool:
+        """Return whether all work has finished, and all replicas have caught up."""
         done = self.workload.finished and self._all_applied() and not self.env.services.unfinished()
         return done and self.lost_disks.has_recovered
 
@@ -189,6 +199,7 @@ class World:
         self._compare_tables()
 
     def _all_led(self) -> bool:
+        """Return whether every partition and the public log has a leader."""
         led = all(self.cluster.leader(number) is not None for number in range(self.plan.settings.partitions))
         return led and any(node.components is not None and node.components.public_log.serves for node in self.nodes)
 

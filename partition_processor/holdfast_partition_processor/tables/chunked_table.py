@@ -1,17 +1,19 @@
-"""A table whose groups belong to invocations, stored in chunks under keys that grow with time.
+"""The layout in LMDB of the tables that hold an invocation's journal, completions and result: many rows per value.
 
-::
+Such a value is a *chunk*. A row's key has two parts (see `model.tables`): here the ``group`` is the invocation's
+sortable id, and the ``sub`` orders its rows. In the file the group is *dated*, that is, prefixed with the invocation's
+creation time::
 
-    group = sortable invocation id      key  | created_ms u64 | sortable id | last sub in the chunk |
-                                        row  {sub: row, ...}
+    key    | created_ms u64 | sortable id | last sub in the chunk |
+    value  {sub: row, ...}
 
 A write-back writes all that an invocation added to the table as one chunk. The ids of workflows and of calls with an
 idempotency key are hashes; with the creation time in front, their chunks are appended side by side instead of touching
 a page of their own each. The invocation's row holds that time, so INVOCATIONS is the index by id, and a group exists
 only while its invocation does.
 
-The chunks of a group hold disjoint ranges of subs, so a look-up reads one chunk. Where a chunk ends depends on when a
-replica wrote its write-backs; what is read, and what is hashed to compare replicas, does not.
+The chunks of a group hold disjoint ranges of subs, so a look-up reads one chunk. Where a chunk ends depends on the
+timing of a replica's write-backs; the rows that are read, and the hash that compares replicas, do not.
 """
 
 from __future__ import annotations
@@ -42,9 +44,10 @@ def chunks_of(table: Table[Any]) -> Table[Rows]:
 
 
 class Owners:
-    """Finds, for one write-back, the groups under which the chunks of invocations lie.
+    """Maps invocation ids to the dated groups of their chunks, for one write-back.
 
-    Use it before the ``changed`` rows of INVOCATIONS are written. ``since`` is the last log entry in the file."""
+    Use it before the ``changed`` rows of INVOCATIONS are written. ``since`` is the last log entry in the file.
+    """
 
     def __init__(self, writer: Any, invocations: StoredTable, changed: Rows, since: int) -> None:
         self._writer = writer
@@ -74,7 +77,7 @@ class Owners:
 
 
 class ChunkedTable:
-    """Implements `FileTable`. The methods that read raise StoreCorrupted."""
+    """Implements `FileTable` for a table that is stored in chunks. The methods that read raise StoreCorrupted."""
 
     def __init__(self, chunks: StoredTable, invocations: StoredTable) -> None:
         self._chunks = chunks
@@ -185,4 +188,5 @@ class ChunkedTable:
 
 
 def _time_ordered_key(group: bytes, row: Invocation) -> bytes:
+    """Return the dated group: the invocation's creation time followed by its sortable id."""
     return row.created_ms.to_bytes(8, "big") + group

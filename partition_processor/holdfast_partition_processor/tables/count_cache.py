@@ -1,7 +1,8 @@
-"""Caches the number of rows of each kind in key ranges of a table, until a write touches the range.
+"""A cache for SQL queries that count rows: the counts of key ranges of a table, valid until a write touches the range.
 
-A query that counts a million invocations every few seconds then reads only the changed ranges. Readers run in their own
-threads and see the file as of their transaction, so the writer may be ahead of them::
+Rows are counted by *kind*, a class of rows that are equivalent for the query; see `stored_table.Kinds`. A query that
+counts a million invocations every few seconds then reads only the changed ranges. Readers run in their own threads and
+see the file as of their LMDB transaction, so the writer may be ahead of them::
 
     transactions     5 ────────── 6 ────────── 7
     reader of 5           counts a range
@@ -76,6 +77,7 @@ class CountCache:
                     end = parts[begin].end
 
     def _is_unchanged(self, begin: bytes, part: CountedRange) -> bool:
+        """Return whether the range is known not to have been written since it was counted."""
         return part.seen >= self._written_since and not any(
             transaction > part.seen and is_between(keys, begin, part.end) for transaction, keys in self._written
         )

@@ -1,4 +1,4 @@
-"""Tables in memory, for tests and simulation.
+"""A partition's tables in memory instead of LMDB, for tests and simulation.
 
 `MemoryStorage` is enough for `apply`. `MemoryStore` replaces `LmdbStore`; it is never durable, so a restart replays the
 whole log.
@@ -108,11 +108,14 @@ Rows = list[tuple[bytes, bytes, bytes]]  # group, sub, encoded row
 
 
 class _Copy(msgspec.Struct, array_like=True):
+    """The content of a snapshot: the rows of all tables after entry ``applied_index``."""
+
     applied_index: int
     tables: dict[str, Rows]
 
 
 def encode_tables(storage: Storage, applied_index: int) -> bytes:
+    """Return a snapshot of all rows, which are the state after entry ``applied_index``."""
     tables: dict[str, Rows] = {}
     for table in ALL_TABLES:
         encode = table.encoder().encode
@@ -137,8 +140,11 @@ def decode_tables(data: bytes, storage: Storage) -> int:
 class SnapshotFiles(Protocol):
     """The file system in which a `MemoryStore` stores its snapshots."""
 
-    def write(self, path: str, data: bytes) -> None: ...
-    def read(self, path: str) -> bytes: ...
+    def write(self, path: str, data: bytes) -> None:
+        """Create or replace the file at ``path``."""
+
+    def read(self, path: str) -> bytes:
+        """Return the content of the file at ``path``."""
 
 
 class _MemoryView(MemoryStorage):
@@ -170,6 +176,8 @@ class _MemoryView(MemoryStorage):
 
 
 class MemoryStore(MemoryStorage):
+    """Implements `write_back.Store` without a file. Snapshots work only if ``files`` is given."""
+
     time_ms = 0
     pending_bytes = 0
     pending_bytes_max = 1

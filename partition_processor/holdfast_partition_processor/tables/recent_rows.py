@@ -1,7 +1,7 @@
-"""Rows that a write-back has written and that the next commands are likely to read, kept in memory.
+"""A read cache of `LmdbStore`: rows that a write-back has written and that the next commands are likely to read.
 
-Reading a row from the file costs as much as applying a command. A cached row is the row as of the latest write-back
-that has begun, so it counts only where no overlay has the key.
+Reading a row from the LMDB file costs as much as applying a command. A cached row is the row as of the latest
+write-back that has started, so it is valid only if no overlay (the unwritten changes; see `overlay`) has the key.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ _ACTIVE = frozenset({Status.INVOKED, Status.INBOXED})
 
 
 class RecentRows:
+    """The cached rows of the tables in ROWS_MAX. Of invocations, only running and inboxed ones are cached."""
+
     def __init__(self) -> None:
         self.tables: dict[str, Rows] = {name: {} for name in ROWS_MAX}
         """By table and sub, a row or TOMBSTONE."""

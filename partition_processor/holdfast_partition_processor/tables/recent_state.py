@@ -1,7 +1,8 @@
-"""Caches the whole state of small, recently read objects, since each call sends that state to its handler.
+"""A read cache of `LmdbStore`: the whole state of small, recently read virtual objects.
 
-Without the cache, each call scans the file and two overlays. A cached state is from some moment since the last
-write-back started. The active overlay has every change since then, and applying one of them twice is harmless.
+Each call sends its object's state to the handler. Without the cache, it would scan the file and two overlays (the
+unwritten changes; see `overlay`). A cached state is from some moment since the last write-back started. The active
+overlay has every change since then, and applying one of them twice is harmless.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ BYTES_MAX = 4 * 1024 * 1024
 
 
 class RecentState:
+    """The cached rows of the STATE table, by object (`tables.object_group`)."""
+
     def __init__(self) -> None:
         self._objects: dict[bytes, Rows] = {}
         self._bytes = 0

@@ -65,6 +65,7 @@ def after_group(prefix: bytes) -> bytes:
 
 
 def sub_in_key(sub: bytes) -> bytes:
+    """Return ``sub`` as a key holds it: unchanged or, if it is too long, as its start and a hash."""
     return sub if len(sub) <= SUB_BYTES_MAX else sub[:SUB_PREFIX_BYTES] + _hash(sub)
 
 
@@ -89,6 +90,7 @@ def value_has_names(key: bytes) -> bool:
 
 
 def group_is_hashed(group: bytes) -> bool:
+    """Return whether ``group``, once escaped, is too long for a key to hold in full."""
     return len(group) > GROUP_BYTES_MAX // 2 and len(group) + group.count(0) > GROUP_BYTES_MAX
 
 
@@ -107,6 +109,7 @@ def check_value(key: bytes, value: bytes) -> bytes:
 
 
 def join_long(group: bytes, sub: bytes, row: bytes) -> bytes:
+    """Return the body of a value that holds the full group and sub before the encoded row."""
     return b"".join((len(group).to_bytes(4, "big"), group, len(sub).to_bytes(4, "big"), sub, row))
 
 

@@ -1,7 +1,9 @@
-"""One table in the store's file: lookups, ordered scans, and the writing of an overlay.
+"""One table in a partition's LMDB file: lookups, ordered scans, and the writing of changed rows.
 
-Every method takes the transaction, so this module does not deal with environments, threads or durability. Scans read in
-batches and seek again for each batch, so they can outlive the transaction in which they started.
+A row is addressed by ``group`` and ``sub`` (see `model.tables`), which `row_format` encodes as an LMDB key. Every
+method takes the transaction (``reader`` or ``writer``), so this module does not deal with environments, threads or
+durability. Scans read in batches and seek again for each batch, so they can outlive the transaction in which they
+started.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ class Kinds(Protocol):
     def learn(self, rows: list[Any]) -> None:
         """Remember the rows that `recognise` did not know, which are now checked and decoded."""
 
-    def count(self, rows: list[Any]) -> KindCounts: ...
+    def count(self, rows: list[Any]) -> KindCounts:
+        """Return the counts by kind of decoded rows."""
 
 
 class StoredTable:
@@ -401,6 +404,7 @@ class StoredTable:
         return batch, False
 
     def _checked(self, key: bytes, value: bytes) -> bytes:
+        """Verify a value's checksum and return its body, or raise StoreCorrupted."""
         try:
             return rf.check_value(key, value)
         except rf.ChecksumMismatch:

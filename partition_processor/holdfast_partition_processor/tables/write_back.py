@@ -1,4 +1,8 @@
-"""Schedules the write-backs of a partition's tables, trims the log after each, and applies backpressure."""
+"""Decides when a partition's changed rows are written from memory to its LMDB file (a *write-back*).
+
+After each write-back, the log is trimmed up to the entry that the file now contains. If the disk falls behind and the
+unwritten changes exceed their limit, the processor is asked to refuse new work.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,8 @@ logger = logging.getLogger(__name__)
 
 
 class WriteBackOptions(msgspec.Struct, frozen=True):
+    """The thresholds at which a write-back starts."""
+
     seconds: float = 2.0
     """Longest time that a change stays only in memory and in the log. It bounds the replay after a restart."""
     pending_bytes: int = 16 * 1024 * 1024
@@ -44,24 +50,47 @@ class Store(t.Storage, Protocol):
     time_ms: int
 
     @property
-    def durable_index(self) -> int: ...
+    def durable_index(self) -> int:
+        """The index of the last log entry whose changes are in the file."""
+
     @property
-    def pending_bytes(self) -> int: ...
+    def pending_bytes(self) -> int:
+        """The approximate memory of the changes that are not in the file yet."""
+
     @property
-    def pending_bytes_max(self) -> int: ...
+    def pending_bytes_max(self) -> int:
+        """The value of `pending_bytes` above which new work must be refused."""
+
     @property
-    def is_dirty(self) -> bool: ...
+    def is_dirty(self) -> bool:
+        """Whether a write-back would have something to write."""
+
     @property
-    def file_bytes(self) -> int: ...
-    def write_back(self, applied_index: int) -> None: ...
-    async def flush(self, applied_index: int) -> None: ...
-    async def view(self) -> View: ...
-    async def close(self) -> None: ...
+    def file_bytes(self) -> int:
+        """The size of the tables on disk."""
+
+    def write_back(self, applied_index: int) -> None:
+        """Start writing the state after ``applied_index``, unless a write-back is in progress."""
+
+    async def flush(self, applied_index: int) -> None:
+        """Write back all changes, and wait until they are durable."""
+
+    async def view(self) -> View:
+        """Return a view of the rows for another thread. The caller must close it soon."""
+
+    async def close(self) -> None:
+        """Close the store, discarding the changes that were not written back."""
+
     def take_snapshot(
         self, path: str, applied_index: int, done: Callable[[int | None, BaseException | None], None]
-    ) -> None: ...
-    async def install_snapshot(self, path: str, index: int) -> None: ...
-    def digest(self) -> Awaitable[t.TablesDigest]: ...
+    ) -> None:
+        """Copy the tables to ``path``. ``done`` receives the index of the copy's last entry, or the error."""
+
+    async def install_snapshot(self, path: str, index: int) -> None:
+        """Replace the tables by the snapshot of entry ``index`` at ``path``."""
+
+    def digest(self) -> Awaitable[t.TablesDigest]:
+        """Hash the state after `durable_index`, for comparing replicas."""
 
 
 class WriteBackScheduler:
@@ -93,10 +122,12 @@ class WriteBackScheduler:
 
     @property
     def unsaved_seconds(self) -> float:
+        """The age of the oldest change that is not written back; 0 if there is none."""
         since = self._unsaved_since
         return 0.0 if since is None else asyncio.get_running_loop().time() - since
 
     def refusal(self) -> LogError:
+        """Return the error with which new work is refused while `is_behind` is true."""
         assert self._refusal_reason is not None
         return Overloaded(self._refusal_reason) if self._store.failure is None else LogFull(self._refusal_reason)
 
@@ -194,6 +225,7 @@ class WriteBackScheduler:
             self._start()
 
     def _start(self) -> None:
+        """Start a write-back if there is enough to write and `digest` is not waiting for its entry."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -206,6 +238,7 @@ class WriteBackScheduler:
             self._store.write_back(self._applied_index)
 
     def _durable(self, index: int) -> None:
+        """Handle a finished write-back of entry ``index``: trim the log, and wake the callers that wait for it."""
         if self._exact is not None and index == self.exact_index and not self._exact.done():
             self._exact.set_result(self._store.digest())
         elif self._exact is not None and self._applied_index == self.exact_index:

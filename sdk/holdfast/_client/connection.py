@@ -19,21 +19,49 @@ class Connection(Protocol):
     responds.
     """
 
-    async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse: ...
-    async def send(self, request: pb.SendRequest) -> pb.SendResponse: ...
-    async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse: ...
-    async def output(self, request: pb.AttachRequest) -> pb.OutputResponse: ...
+    async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
+        """Call a handler, and return its result or failure."""
+        ...
+
+    async def send(self, request: pb.SendRequest) -> pb.SendResponse:
+        """Start an invocation without waiting for its result."""
+        ...
+
+    async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
+        """Wait for the result of an existing invocation."""
+        ...
+
+    async def output(self, request: pb.AttachRequest) -> pb.OutputResponse:
+        """Return an invocation's result if it has one, without waiting."""
+        ...
+
     def stream(self, request: pb.StreamRequest) -> AsyncGenerator[pb.StreamBatch]:
         """Yield an invocation's stream up to the batch with its result, reconnecting as needed."""
         ...
 
-    async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None: ...
-    async def reject_awakeable(self, request: pb.RejectAwakeableRequest) -> None: ...
-    async def signal(self, request: pb.SignalRequest) -> None: ...
-    async def cancel(self, request: pb.AttachRequest) -> None: ...
-    async def find(self, request: admin.ListInvocationsRequest) -> admin.ListInvocationsResponse: ...
-    async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState: ...
-    async def delete_schedule(self, request: admin.ScheduleRequest) -> None: ...
+    async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
+        """Complete an awakeable with a value."""
+
+    async def reject_awakeable(self, request: pb.RejectAwakeableRequest) -> None:
+        """Complete an awakeable with a failure."""
+
+    async def signal(self, request: pb.SignalRequest) -> None:
+        """Send a named signal to an invocation."""
+
+    async def cancel(self, request: pb.AttachRequest) -> None:
+        """Ask an invocation to end."""
+
+    async def find(self, request: admin.ListInvocationsRequest) -> admin.ListInvocationsResponse:
+        """List the invocations that match a filter."""
+        ...
+
+    async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState:
+        """Create or replace a schedule, and return its state."""
+        ...
+
+    async def delete_schedule(self, request: admin.ScheduleRequest) -> None:
+        """Delete a schedule."""
+
     def prepared(self, record: pb.IngestRecord) -> pb.IngestRecord:
         """Return the record in its final wire form. It is called once per record, even if the record is resent."""
         ...
@@ -46,7 +74,8 @@ class Connection(Protocol):
         """
         ...
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Release the connection's resources."""
 
 
 def next_offset(batch: pb.StreamBatch, offset: int) -> int:

@@ -1,4 +1,7 @@
-"""The CA and token with which clients and workers connect to a cluster."""
+"""The credentials with which clients and workers connect to a cluster.
+
+They consist of a certificate authority (CA), which verifies the nodes over TLS, and an access token.
+"""
 
 from __future__ import annotations
 

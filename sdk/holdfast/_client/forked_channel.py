@@ -331,6 +331,7 @@ class ForkedCall:
     # ------------------------------------------------------------ events from the connection
 
     def notify(self) -> None:
+        """Wake the tasks that wait for the call's state to change."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -359,6 +360,7 @@ class ForkedCall:
     # ------------------------------------------------------------ internals
 
     async def _run(self, requests: AsyncIterable[Any] | Sequence[Any] | None) -> None:
+        """Start the call on a connection, and send ``requests`` unless the caller uses `write`."""
         try:
             protocol = await self._channel.available_connection()
             wire = _Incoming(protocol, self)
@@ -407,6 +409,7 @@ def _error(code: Code, details: str, trailers: Sequence[tuple[bytes, bytes]] = (
 
 
 def _value(name: bytes, value: bytes) -> str | bytes:
+    """Decode a trailer's value: base64 for a name that ends in ``-bin``, and otherwise text."""
     return b64decode(value + b"=" * (-len(value) % 4)) if name.endswith(b"-bin") else value.decode(errors="replace")
 
 

@@ -1,4 +1,4 @@
-"""Buffers a producer's records and streams them to a node until they are durable.
+"""Buffers the records of a producer (`client.ingest`) and streams them to a node until they are durable.
 
 ::
 
@@ -53,6 +53,7 @@ class Window:
 
     @property
     def has_batch(self) -> bool:
+        """Whether the unsent records fill a whole batch."""
         return len(self._unsent) >= BATCH_RECORDS_MAX
 
     def add(self, record: pb.IngestRecord) -> None:
@@ -61,6 +62,7 @@ class Window:
         self.bytes += size
 
     def next_batch(self) -> list[pb.IngestRecord]:
+        """Return the records for the next message, and mark them as sent."""
         batch: list[pb.IngestRecord] = []
         bytes_left = BATCH_BYTES_MAX
         while self._unsent and len(batch) < BATCH_RECORDS_MAX and (not batch or self._unsent[0][0] <= bytes_left):
@@ -71,6 +73,7 @@ class Window:
         return batch
 
     def acknowledged(self, offset: int) -> None:
+        """Remove the sent records up to ``offset``, which are durable."""
         while self._sent and self._sent[0][1].offset <= offset:
             size, record = self._sent.popleft()
             self.bytes -= size
@@ -109,6 +112,7 @@ class RecordStream:
 
     @property
     def durable(self) -> int:
+        """The offset up to which all records are durable; -1 before the first acknowledgement."""
         return self._window.durable
 
     def start(self) -> None:

@@ -82,6 +82,7 @@ class Refusal:
         return self.unavailable or self.kind in ("not_leader", "unavailable", "overloaded", "log_full")
 
     def error(self) -> LogError:
+        """Return the exception that the client raises for this refusal."""
         details, message = self.details, self.message
         match self.kind:
             case "unknown_log":
@@ -99,6 +100,7 @@ class Refusal:
 
 
 def refusal_of(error: grpc.aio.AioRpcError, address: str) -> Refusal:
+    """Convert the gRPC error of the node at ``address`` into a `Refusal`."""
     message, details, explained = error.details() or f"{address} answered {error.code().name}", pb.LogError(), False
     for name, value in error.trailing_metadata() or ():
         if name == DETAILS_METADATA and isinstance(value, bytes):
@@ -112,6 +114,7 @@ def refusal_of(error: grpc.aio.AioRpcError, address: str) -> Refusal:
 
 
 def timeout_refusal(address: str) -> Refusal:
+    """Return the retryable refusal for a node that did not respond in time."""
     return Refusal(f"{address} does not answer", pb.LogError(), unavailable=True)
 
 
@@ -155,6 +158,7 @@ class LogNodes:
 
     @property
     def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that first used the client."""
         return self._origin is not None and not self._origin.is_current_process
 
     async def close(self) -> None:
@@ -163,6 +167,7 @@ class LogNodes:
             await channel.close()
 
     def stub(self) -> LogAsyncStub:
+        """Return a stub for the node at ``address``. Raises RuntimeError after `close` or a fork."""
         if self._closed:
             raise RuntimeError("this client is closed")
         self.check_process()

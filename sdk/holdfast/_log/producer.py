@@ -1,4 +1,8 @@
-"""Sends appends to the leader of a public log, over one stream with a few large requests in flight."""
+"""Sends appends to the leader of a public log, over one stream with a few large requests in flight.
+
+A producer has an id and numbers its records with a *sequence*, so the log can drop those that are sent twice. Its
+*position* is its next sequence. A *group* holds the records of one append call; see `queue`.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +110,7 @@ class LogProducer:
         self._wake.set()
 
     async def _run(self) -> None:
+        """Open one stream after another for as long as there is something to send."""
         backoff = Backoff()
         while True:
             while not self._queue and not self._position_waiters:
@@ -183,6 +188,7 @@ class LogProducer:
         raise _error("the node ended the stream")
 
     def _take_position(self, sequence: int) -> None:
+        """Continue from the next sequence that the log has reported, and pass it to the callers of `position`."""
         self._queue.renumber(sequence)
         self._positioned = True
         waiters, self._position_waiters = self._position_waiters, []
@@ -217,6 +223,7 @@ class LogProducer:
             self._give_up(error)
 
     def _refuse_large(self, details: pb.LogError, error: LogError) -> None:
+        """Fail the groups that exceed the node's size limit, or all groups if the log may already have one of those."""
         limit, first = details.too_large.limit, details.first_sequence
         large = [group for group in self._queue.groups() if _is_too_large(group, limit, first)]
         if not large or any(group.attempts > 1 for group in large):
@@ -235,6 +242,7 @@ class LogProducer:
         self._fail_groups(lambda group: group.attempts > 0 or group.since <= latest, error)
 
     def _give_up(self, error: BaseException) -> None:
+        """Fail all queued groups, and all callers of `position`, with ``error``."""
         self._queue.rewind()
         self._fail_groups(lambda _: True, error)
         waiters, self._position_waiters = self._position_waiters, []

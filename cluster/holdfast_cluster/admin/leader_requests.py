@@ -109,10 +109,10 @@ class _LeaderRequest(Request):
         if not self.answer.done():
             self.answer.set_result(answer)
 
-    def moved(self, error: LogError, taken: bool) -> None:
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if self.answer.done():
             return
-        if taken and not self._repeatable:
+        if maybe_accepted and not self._repeatable:
             self.answer.set_exception(Unavailable(f"{error}; the request may still have been applied"))
         else:
             self._router.resend(self)

@@ -39,7 +39,7 @@ WINDOW_BYTES = 16 * 1024 * 1024
 """Limit on a stream's record bytes that are not durable yet. Reading pauses beyond it, or beyond
 `ingress.stream_requests_max` records.
 """
-RECORDS_AT_ONCE = 128
+RECORDS_PER_ITERATION_MAX = 128
 """Most records that a stream takes in one loop iteration, so that a fast producer does not delay other calls."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -54,10 +54,11 @@ class IngestStream:
         self._senders: dict[int, OrderedSender] = {}
         self._pending: dict[int, dict[int, tuple[Ingest, int]]] = {}
         """The records that are not durable yet, with their sizes, by partition and sequence number."""
-        self._open: dict[int, bool] = {}  # offsets in flight, ascending, and whether each is durable
-        self._open_bytes = 0
-        self._last = -1  # the last offset that was read
-        self._durable = self._acknowledged = -1  # the offsets up to which all records are durable, and acknowledged
+        self._in_flight: dict[int, bool] = {}  # offsets in flight, ascending, and whether each is durable
+        self._in_flight_bytes = 0
+        self._last_offset = -1  # the last offset that was read
+        self._durable_offset = -1  # the offset up to which all records are durable
+        self._acknowledged_offset = -1  # the last offset that was reported to the client
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._ended = False  # no more is read
@@ -76,13 +77,15 @@ class IngestStream:
         reader.add_done_callback(lambda _: self._changed.set())
         try:
             while not self._is_unreachable and (
-                self._open or self._acknowledged < self._durable or not (reader.done() or self._ended)
+                self._in_flight
+                or self._acknowledged_offset < self._durable_offset
+                or not (reader.done() or self._ended)
             ):
                 await self._changed.wait()
                 self._changed.clear()
-                if self._acknowledged < self._durable:
-                    self._acknowledged = self._durable
-                    await context.write(pb.IngestAck(offset=self._acknowledged))
+                if self._acknowledged_offset < self._durable_offset:
+                    self._acknowledged_offset = self._durable_offset
+                    await context.write(pb.IngestAck(offset=self._acknowledged_offset))
             if reader.done():
                 reader.result()
             if self._refusal is not None:
@@ -102,12 +105,12 @@ class IngestStream:
                 assert isinstance(batch, pb.IngestBatch)
                 self._set_producer(batch.producer)
                 for number, record in enumerate(batch.records, 1):
-                    if number % RECORDS_AT_ONCE == 0:
+                    if number % RECORDS_PER_ITERATION_MAX == 0:
                         await asyncio.sleep(0)
                     while self._is_full():
                         self._has_capacity.clear()
                         await self._has_capacity.wait()
-                    await self._take(record)
+                    await self._submit_record(record)
         except IngressError as error:
             self._refusal = error
 
@@ -125,28 +128,30 @@ class IngestStream:
 
     def _is_full(self) -> bool:
         """Return whether the records in flight have reached the limit in number or in bytes."""
-        return len(self._open) >= self._ingress.options.stream_requests_max or self._open_bytes >= WINDOW_BYTES
+        return (
+            len(self._in_flight) >= self._ingress.options.stream_requests_max or self._in_flight_bytes >= WINDOW_BYTES
+        )
 
-    async def _take(self, record: pb.IngestRecord) -> None:
+    async def _submit_record(self, record: pb.IngestRecord) -> None:
         """Validate a record and send it to its partition. Raises IngressError."""
         offset = record.offset
-        if offset <= self._last:
-            raise bad_request(f"offset {offset} comes after {self._last}: they must ascend")
+        if offset <= self._last_offset:
+            raise bad_request(f"offset {offset} comes after {self._last_offset}: they must ascend")
         if offset > OFFSET_MAX:
             raise bad_request(f"offset {offset} is over the limit, {OFFSET_MAX}; is it a negative number?")
         try:
             try:
-                partition, ingest = self._ingest(record)
+                partition, ingest = self._command_of(record)
             except Unregistered as error:
                 caught_up = asyncio.Event()
                 self._ingress.retry_after_catch_up(caught_up.set, error)
                 await caught_up.wait()
-                partition, ingest = self._ingest(record)
+                partition, ingest = self._command_of(record)
         except IngressError as error:
             raise IngressError(error.code, f"record at offset {offset}: {error.message}") from None
-        self._last = offset
-        self._open[offset] = False
-        self._open_bytes += len(record.body)
+        self._last_offset = offset
+        self._in_flight[offset] = False
+        self._in_flight_bytes += len(record.body)
         sender = self._senders.get(partition) or self._create_sender(partition)
         self._pending[partition][ingest.sequence] = (ingest, len(record.body))
         sender.send(ingest)
@@ -164,7 +169,7 @@ class IngestStream:
         )
         return sender
 
-    def _ingest(self, record: pb.IngestRecord) -> tuple[int, Ingest]:
+    def _command_of(self, record: pb.IngestRecord) -> tuple[int, Ingest]:
         """Return a record's partition and its command, whose sequence number is the offset plus one. Raises
         IngressError.
         """
@@ -173,10 +178,10 @@ class IngestStream:
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
         # A record must map to the same partition whenever it is sent, and to whichever node.
-        routed = sha256(self._producer + record.offset.to_bytes(8, "big")).digest()[:PARTITION_KEY_BYTES]
+        partition_key = sha256(self._producer + record.offset.to_bytes(8, "big")).digest()[:PARTITION_KEY_BYTES]
         key = record.idempotency_key if record.HasField("idempotency_key") else None
         partition, invoke = self._ingress.ingested(
-            callee, of_grpc(headers.items()), content_type, record.body, routed, key, record.execute_at_ms
+            callee, of_grpc(headers.items()), content_type, record.body, partition_key, key, record.execute_at_ms
         )
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 
@@ -192,10 +197,10 @@ class IngestStream:
 
     def _on_durable(self, offset: int, size: int) -> None:
         """Mark a record as durable, and advance the offset to acknowledge as far as there is no gap."""
-        self._open[offset] = True
-        self._open_bytes -= size
-        while self._open and self._open[first := next(iter(self._open))]:
-            del self._open[first]
-            self._durable = first
+        self._in_flight[offset] = True
+        self._in_flight_bytes -= size
+        while self._in_flight and self._in_flight[first := next(iter(self._in_flight))]:
+            del self._in_flight[first]
+            self._durable_offset = first
         self._changed.set()
         self._has_capacity.set()

@@ -346,7 +346,7 @@ class Ingress:
 
     def check_reachable(self, partition: int) -> None:
         """Raise IngressError if the partition has long had no leader, so that a producer resends to another node."""
-        if self.router.is_stranded(partition):
+        if self.router.is_leader_overdue(partition):
             message = f"{_no_leader(partition)}: resend the records that were not acknowledged"
             raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
 
@@ -416,9 +416,9 @@ class Ingress:
             return ResponseType()
         return response_type(resolved.handler.output)
 
-    def resend(self, request: IngressRequest, error: LogError, taken: bool) -> None:
-        """Retry a request whose leader stepped down or is full. ``taken`` means that it may have taken effect."""
-        request.maybe_accepted |= taken
+    def resend(self, request: IngressRequest, error: LogError, maybe_accepted: bool) -> None:
+        """Retry a request whose leader stepped down or is full. With ``maybe_accepted`` it may have taken effect."""
+        request.maybe_accepted |= maybe_accepted
         full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
         if self.router.alone or full_for_long:
             reported = (
@@ -439,13 +439,13 @@ class Ingress:
                 return False
         return True
 
-    def stranded(self, request: IngressRequest, asked: bool) -> None:
+    def on_leader_overdue(self, request: IngressRequest, maybe_accepted: bool) -> None:
         """Send the client to another node after a long time without a leader.
 
         This applies only if nothing was started, or if the request is safe to repeat. Other requests keep waiting.
         """
         error = _no_leader(request.partition)
-        if not asked and not isinstance(request.question, Attach | ReadStream):
+        if not maybe_accepted and not isinstance(request.question, Attach | ReadStream):
             request.refuse(ingress_error.from_log(error))
         elif _may_repeat(request):
             request.refuse(ingress_error.lost(error, request.id))

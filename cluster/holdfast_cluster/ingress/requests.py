@@ -29,9 +29,9 @@ class RequestTracker(Protocol):
 
     def accepted(self, request: CallRequest) -> None: ...
     def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType: ...
-    def resend(self, request: IngressRequest, error: LogError, taken: bool) -> None: ...
+    def resend(self, request: IngressRequest, error: LogError, maybe_accepted: bool) -> None: ...
     def may_resend(self, request: IngressRequest) -> bool: ...
-    def stranded(self, request: IngressRequest, asked: bool) -> None: ...
+    def on_leader_overdue(self, request: IngressRequest, maybe_accepted: bool) -> None: ...
     def finished(self, request: IngressRequest) -> None: ...
 
 
@@ -75,7 +75,7 @@ class IngressRequest(Request):
             return
         if isinstance(answer, Refused):
             if self.maybe_accepted and answer.invocation_id is None and answer.retry_after_seconds is not None:
-                self.ingress.resend(self, LogError(answer.message), taken=False)
+                self.ingress.resend(self, LogError(answer.message), maybe_accepted=False)
                 return
             self._settle(answer)
             error = IngressError(
@@ -87,19 +87,19 @@ class IngressRequest(Request):
             self.on_answer(answer)
             self._settle(answer.failure if isinstance(answer, Result) else None)
 
-    def handed_over(self) -> None:
+    def on_submitted(self) -> None:
         if self.ingress.router.alone:
             del self.question  # There is no other leader to retry at, and the body may be large.
 
-    def moved(self, error: LogError, taken: bool) -> None:
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if not self.settled:
-            self.ingress.resend(self, error, taken)
+            self.ingress.resend(self, error, maybe_accepted)
 
     def may_resend(self) -> bool:
         return self.ingress.may_resend(self)
 
-    def stranded(self, asked: bool) -> None:
-        self.ingress.stranded(self, asked)
+    def on_leader_overdue(self, maybe_accepted: bool) -> None:
+        self.ingress.on_leader_overdue(self, maybe_accepted)
 
     # ------------------------------------------------------------ settling
 

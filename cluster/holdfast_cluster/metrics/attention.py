@@ -29,7 +29,7 @@ from holdfast_proto.text import with_address_option
 logger = logging.getLogger(__name__)
 
 CHECK_SECONDS = 1.0
-SETTLED_MS = 3_000
+OUTAGE_LOGGED_MS_MIN = 3_000
 """An endpoint that is back within this time is not logged."""
 CONSECUTIVE_FAILURES_MIN = 5
 REASON_CHARACTERS_MAX = 500
@@ -72,15 +72,15 @@ class Attention:
         self._node = node
         self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
         """Returns the states of the sources that this node tracks; set by the admin service."""
-        self._announced: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
-        self._watching: asyncio.Task[None] | None = None
+        self._logged: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
+        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._watching = asyncio.get_running_loop().create_task(self._watch())
+        self._task = asyncio.get_running_loop().create_task(self._watch())
 
     def close(self) -> None:
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     def troubles(self) -> list[pb.Trouble]:
         """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
@@ -200,7 +200,7 @@ class Attention:
             await asyncio.sleep(CHECK_SECONDS)
             try:
                 self._probe()
-                self._announce(self.troubles())
+                self._log_changes(self.troubles())
             except Exception:
                 logger.exception("checking for problems that need attention failed")
 
@@ -210,26 +210,26 @@ class Attention:
             if self._node.endpoints.health(deployment).up is not True:
                 self._node.endpoints.probe(deployment)
 
-    def _announce(self, troubles: list[pb.Trouble]) -> None:
+    def _log_changes(self, troubles: list[pb.Trouble]) -> None:
         """Log the troubles that are new, that have more paused invocations, or that have ended since the last check."""
         now = time.monotonic()
-        current = {trouble_key(each): each for each in troubles if _is_settled(each)}
+        current = {trouble_key(each): each for each in troubles if _is_worth_logging(each)}
         for key, trouble in current.items():
-            known = self._announced.get(key)
+            known = self._logged.get(key)
             if known is None:
                 logger.warning(
                     "%s; %s", describe_trouble(trouble), with_address_option(remedy(trouble), self._node.cli_address)
                 )
             elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
-                self._announced[key] = trouble, known[1]
+                self._logged[key] = trouble, known[1]
                 continue
             elif now - known[1] < REPEAT_LOG_SECONDS:
                 continue
             else:
                 logger.warning("%s by now", describe_trouble(trouble))
-            self._announced[key] = trouble, now
-        for key in self._announced.keys() - current.keys():
-            trouble, _ = self._announced.pop(key)
+            self._logged[key] = trouble, now
+        for key in self._logged.keys() - current.keys():
+            trouble, _ = self._logged.pop(key)
             # A trouble that has turned into one of these kinds is not over.
             if not any((kind, *key[1:]) in current for kind in (pb.Trouble.PAUSED, *_SOURCE_KINDS.values())):
                 logger.info("%s", resolved_message(trouble))
@@ -251,6 +251,8 @@ def _is_recent(since_ms: int) -> bool:
     return time.time_ns() // 1_000_000 - since_ms < 10 * 60_000
 
 
-def _is_settled(trouble: pb.Trouble) -> bool:
+def _is_worth_logging(trouble: pb.Trouble) -> bool:
     """Return whether a trouble is worth logging. An endpoint may be down briefly for a restart."""
-    return trouble.kind != pb.Trouble.UNREACHABLE or time.time_ns() // 1_000_000 - trouble.since_ms >= SETTLED_MS
+    return (
+        trouble.kind != pb.Trouble.UNREACHABLE or time.time_ns() // 1_000_000 - trouble.since_ms >= OUTAGE_LOGGED_MS_MIN
+    )

@@ -19,7 +19,7 @@ from holdfast_cluster.node.processes.layout import ProcessLayout
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
-from holdfast_cluster.routing.remote_node import RemotePartitions
+from holdfast_cluster.routing.remote_node import RemoteNodes
 from holdfast_cluster.routing.router import Router
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_network import NetworkTransport
@@ -52,10 +52,10 @@ class Fabric(msgspec.Struct, frozen=True):
     transport: NetworkTransport
     links: Links
 
-    def requests(self, router: Router, grpc_port: int, catalog: CatalogCache | None = None) -> RemotePartitions:
+    def requests(self, router: Router, grpc_port: int, catalog: CatalogCache | None = None) -> RemoteNodes:
         """Enable the forwarding of requests between this node and the others."""
         host = self.transport.address.rpartition(":")[0]
-        return RemotePartitions(self.links, router, f"{host}:{grpc_port}", catalog)
+        return RemoteNodes(self.links, router, f"{host}:{grpc_port}", catalog)
 
     def start(self, log: LogNode) -> None:
         """Connect the links. Register all receivers first, because peers send their first message only once."""

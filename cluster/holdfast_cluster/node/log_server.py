@@ -16,7 +16,7 @@ from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
-from holdfast_cluster.routing.remote_node import RemotePartitions
+from holdfast_cluster.routing.remote_node import RemoteNodes
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.permissions import Permission
@@ -45,7 +45,7 @@ class LogServer:
         self.admin = HttpServer("admin", serve_admin, ADMIN_LIMITS)
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._fabric: Fabric | None = None
-        self._remote: RemotePartitions | None = None
+        self._remote: RemoteNodes | None = None
         self.log: LogNode | None = None
 
     @classmethod

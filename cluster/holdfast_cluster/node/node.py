@@ -61,7 +61,7 @@ from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_optio
 from holdfast_cluster.rest.dispatch import Rest
 from holdfast_cluster.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.routing.catalog_cache import CatalogCache
-from holdfast_cluster.routing.remote_node import RemotePartitions
+from holdfast_cluster.routing.remote_node import RemoteNodes
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.permissions import Permission
@@ -210,7 +210,7 @@ class Node:
         self.history = History()
         self._fabric: Fabric | None = None
         self._format_upgrade = FormatUpgrade(self.processors)
-        self._remote: RemotePartitions | None = None
+        self._remote: RemoteNodes | None = None
         self.reconciler: Reconciler | None = None
         self._store_thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
         self._changed = asyncio.Event()

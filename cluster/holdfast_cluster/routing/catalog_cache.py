@@ -94,5 +94,5 @@ class _CatalogRequest(Request):
     def answered(self, answer: Answer) -> None:
         self._answered(answer)
 
-    def moved(self, error: LogError, taken: bool) -> None:
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         self._router.resend(self)

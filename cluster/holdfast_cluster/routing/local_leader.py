@@ -130,7 +130,7 @@ class LocalLeader(RequestHolder):
                 case Administer():
                     self._confirm(request, lambda: self._administer(request, question))
         except LogError as error:
-            self._not_taken(request, error)
+            self._on_log_refused(request, error)
 
     def call(self, request: Request, command: Invoke) -> None:
         """Start an invocation with a new id. On this fast path the request waits for the result without a reply."""
@@ -139,13 +139,13 @@ class LocalLeader(RequestHolder):
             if self._is_admitted(request, command, self._submit_call):
                 self._submit_call(request, command)
         except LogError as error:
-            self._not_taken(request, error)
+            self._on_log_refused(request, error)
 
     def _submit_call(self, request: Request, command: Invoke) -> None:
         """Submit a command and register the request for its result. Raises LogError."""
         self.processor.wait_for(command.id, request)
         self.processor.submit(command)
-        request.handed_over()
+        request.on_submitted()
 
     def _is_admitted(self, request: Request, command: Invoke, submit: Callable[[Request, Invoke], None]) -> bool:
         """Return True if the caller may submit the command now. Otherwise ``submit`` is called later. Raises
@@ -169,17 +169,17 @@ class LocalLeader(RequestHolder):
                 self.processor.submit(command)
         except LogError as error:
             if is_waiting:
-                self._not_taken(request, error)
+                self._on_log_refused(request, error)
             else:
                 logger.debug("a call of %s whose client has left was not started: %s", command.target.service, error)
 
-    def _not_taken(self, request: Request, error: LogError) -> None:
+    def _on_log_refused(self, request: Request, error: LogError) -> None:
         """Handle a command that the log refused: let the request retry if another leader may accept it, or else fail
         it.
         """
         if isinstance(error, NotLeader | LogFull):
             request.withdraw()
-            request.moved(error, taken=False)
+            request.on_leader_unavailable(error, maybe_accepted=False)
         else:
             self._refuse(request, ingress_error.from_log(error))
 
@@ -214,7 +214,7 @@ class LocalLeader(RequestHolder):
             try:
                 self._submit(request, signal)
             except LogError as error:
-                self._not_taken(request, error)
+                self._on_log_refused(request, error)
 
     def _refuse_if_private(self, request: Request, target: Target) -> bool:
         """Return whether the request was refused."""
@@ -241,7 +241,7 @@ class LocalLeader(RequestHolder):
             self._refuse(request, IngressError(422, message, invocation_id=request.id))
         elif isinstance(question, StartCall):
             request.state = previously or None
-            request.handed_over()
+            request.on_submitted()
             self.processor.wait_for(request.id, request)
         else:
             execute_at_ms = question.command.execute_at_ms
@@ -276,10 +276,10 @@ class LocalLeader(RequestHolder):
 
     def _confirm(self, request: Request, then: Callable[[], None]) -> None:
         """Call ``then`` once leadership is confirmed and the tables are up to date. Raises LogError."""
-        asked = request.state = object()
+        token = request.state = object()
 
         def confirmed(error: LogError | None) -> None:
-            if request.holder is not self or request.state is not asked:
+            if request.holder is not self or request.state is not token:
                 return  # it was dropped
             if error is not None:
                 request.lost(error)

@@ -201,14 +201,15 @@ class Answered(msgspec.Struct, frozen=True, array_like=True, tag=3):
     answer: Answer
 
 
-class Moved(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class LeaderUnavailable(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Sent instead of an answer when the sender does not lead the partition, or its disk is full.
 
-    ``full`` is the error message in the second case. ``taken`` means that the question may have taken effect anyway.
+    ``full`` is the error message in the second case. ``maybe_accepted`` means that the request may have taken effect
+    anyway.
     """
 
     number: int
-    taken: bool
+    maybe_accepted: bool
     full: str = ""
 
 
@@ -238,7 +239,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, tag=7):
     durable: bool
 
 
-Message: TypeAlias = Presence | Asked | Answered | Moved | Dropped | Delivery | Delivered
+Message: TypeAlias = Presence | Asked | Answered | LeaderUnavailable | Dropped | Delivery | Delivered
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

@@ -6,7 +6,7 @@ are defined in `messages`::
 
     this node                     peer
     request ──────── Asked ─────▶ its local leader, or one more hop
-            ◀─────── Answered ─── the response; or `Moved` if it can't serve the partition
+            ◀─────── Answered ─── the response; or `LeaderUnavailable` if it can't serve the partition
     outbox ───────── Delivery ──▶ the target partition's log
             ◀─────── Delivered ── whether the message is durable there
 
@@ -35,8 +35,8 @@ from holdfast_cluster.routing.messages import (
     Delivered,
     Delivery,
     Dropped,
+    LeaderUnavailable,
     Message,
-    Moved,
     Presence,
     Refused,
     decode,
@@ -76,12 +76,12 @@ class RemoteNode(RequestHolder):
         self.presence = Presence({})
         self._links = links
         self._router = router
-        self._asked: dict[int, Request] = {}  # requests sent to the peer that await a response, by number
-        self._sent: dict[int, PendingDelivery] = {}
+        self._requests_sent: dict[int, Request] = {}  # requests sent to the peer that await a response, by number
+        self._deliveries_sent: dict[int, PendingDelivery] = {}
         self._last_number = 0
         self._epochs: dict[PartitionPair, int] = {}  # the number of failed deliveries so far; see `Delivery`
-        self._forwarded: dict[int, ForwardedRequest] = {}
-        self._broken: dict[PartitionPair, int] = {}  # the latest epoch in which a delivery failed here
+        self._requests_received: dict[int, ForwardedRequest] = {}
+        self._failed_epochs: dict[PartitionPair, int] = {}  # the latest epoch in which a delivery failed here
         self._outgoing: deque[bytes] = deque()
         self._flush: asyncio.Handle | None = None
         self._closed = False
@@ -100,26 +100,26 @@ class RemoteNode(RequestHolder):
         """Forward a request to the peer."""
         number = self._last_number = self._last_number + 1
         request.holder, request.number = self, number
-        self._asked[number] = request
+        self._requests_sent[number] = request
         self.post(Asked(number, request.partition, request.question))
 
     def drop(self, request: Request) -> None:
         """Cancel a forwarded request whose response is no longer needed."""
-        if self._asked.pop(request.number, None) is not None:
+        if self._requests_sent.pop(request.number, None) is not None:
             self.post(Dropped(request.number))
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         number = self._last_number = self._last_number + 1
         channel = (ingest.source, target)
-        self._sent[number] = PendingDelivery(channel, durable, failed)
+        self._deliveries_sent[number] = PendingDelivery(channel, durable, failed)
         self.post(Delivery(number, target, self._epochs.get(channel, 0), ingest))
 
     def reclaim_requests(self, partition: int) -> list[Request]:
-        waiting = [request for request in self._asked.values() if request.partition == partition]
+        waiting = [request for request in self._requests_sent.values() if request.partition == partition]
         for request in waiting:
-            del self._asked[request.number]
+            del self._requests_sent[request.number]
             request.holder = None
-        sent = [number for number, each in self._sent.items() if each.channel[1] == partition]
+        sent = [number for number, each in self._deliveries_sent.items() if each.channel[1] == partition]
         for number in sent:
             self._delivered(number, durable=False)
         return waiting
@@ -130,7 +130,7 @@ class RemoteNode(RequestHolder):
         """Handle one message from the peer."""
         match message:
             case Answered(number=number, answer=answer):
-                request = self._asked.pop(number, None)
+                request = self._requests_sent.pop(number, None)
                 if request is not None:
                     request.holder = None
                     request.answered(answer)
@@ -140,13 +140,15 @@ class RemoteNode(RequestHolder):
                 self._receive_delivery(message)
             case Delivered(number=number, durable=durable):
                 self._delivered(number, durable)
-            case Moved(number=number, taken=taken, full=full):
-                request = self._asked.pop(number, None)
+            case LeaderUnavailable(number=number, maybe_accepted=maybe_accepted, full=full):
+                request = self._requests_sent.pop(number, None)
                 if request is not None:
                     request.holder = None
-                    request.moved(LogFull(full) if full else NotLeader(request.partition, None), taken)
+                    request.on_leader_unavailable(
+                        LogFull(full) if full else NotLeader(request.partition, None), maybe_accepted
+                    )
             case Dropped(number=number):
-                request = self._forwarded.pop(number, None)
+                request = self._requests_received.pop(number, None)
                 if request is not None:
                     request.withdraw()
             case Presence():
@@ -154,7 +156,7 @@ class RemoteNode(RequestHolder):
 
     def _delivered(self, number: int, durable: bool) -> None:
         """Finish a delivery. A failure starts a new epoch, which separates the resent messages from those in flight."""
-        sent = self._sent.pop(number, None)
+        sent = self._deliveries_sent.pop(number, None)
         if sent is None:
             return
         if durable:
@@ -169,14 +171,14 @@ class RemoteNode(RequestHolder):
         """Pass the peer's request to the partition's leader, or report that this node has no direct way to one."""
         leader = self._router.direct(message.partition)
         if leader is None or leader is self:
-            self.post(Moved(message.number, taken=False))
+            self.post(LeaderUnavailable(message.number, maybe_accepted=False))
             return
-        request = self._forwarded[message.number] = ForwardedRequest(self, message)
+        request = self._requests_received[message.number] = ForwardedRequest(self, message)
         leader.ask(request)
 
-    def done(self, message: Answered | Moved) -> None:
+    def done(self, message: Answered | LeaderUnavailable) -> None:
         """Send the outcome of one of the peer's requests, unless the peer has cancelled it."""
-        if self._forwarded.pop(message.number, None) is not None:
+        if self._requests_received.pop(message.number, None) is not None:
             self.post(message)
 
     def _receive_delivery(self, message: Delivery) -> None:
@@ -185,13 +187,13 @@ class RemoteNode(RequestHolder):
         leader = self._router.direct(message.target)
 
         def failed() -> None:
-            self._broken[channel] = max(epoch, self._broken.get(channel, -1))
+            self._failed_epochs[channel] = max(epoch, self._failed_epochs.get(channel, -1))
             self.post(Delivered(number, durable=False))
 
         def durable() -> None:
             self.post(Delivered(number, durable=True))
 
-        if leader is None or leader is self or epoch <= self._broken.get(channel, -1):
+        if leader is None or leader is self or epoch <= self._failed_epochs.get(channel, -1):
             failed()
             return
         try:
@@ -240,7 +242,7 @@ class RemoteNode(RequestHolder):
         self._outgoing.clear()
         if self._flush is not None:
             self._flush.cancel()
-        forwarded, self._forwarded = self._forwarded, {}
+        forwarded, self._requests_received = self._requests_received, {}
         for request in forwarded.values():
             request.withdraw()
 
@@ -257,11 +259,13 @@ class ForwardedRequest(Request):
     def answered(self, answer: Answer) -> None:
         self._node.done(Answered(self._remote_number, answer))
 
-    def moved(self, error: LogError, taken: bool) -> None:
-        self._node.done(Moved(self._remote_number, taken, str(error) if isinstance(error, LogFull) else ""))
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
+        self._node.done(
+            LeaderUnavailable(self._remote_number, maybe_accepted, str(error) if isinstance(error, LogFull) else "")
+        )
 
 
-class RemotePartitions:
+class RemoteNodes:
     """Maintains a `RemoteNode` for each connection, and reports to all of them which partitions this node leads or can
     relay to (its `Presence`). Implements `LinkReceiver`.
     """

@@ -4,7 +4,7 @@
 
     Router.ask ─▶ parked, while no leader is known ─▶ LocalLeader, when this node leads ─▶ answered, once
                         ▲                        └──▶ RemoteNode, when another does ─────┘
-                        └──────────── moved: that node is not the leader ─────────────────┘
+                        └───────────── retry: that node is not the leader ────────────────┘
 
 When this node leads, the request itself is registered with the processor as a `Waiter`.
 """
@@ -58,10 +58,10 @@ class Request:
         """Receive the answer. This may be called from inside `Router.ask`."""
         raise NotImplementedError
 
-    def moved(self, error: LogError, taken: bool) -> None:
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         """Handle a node that is not the leader, or whose disk is full (LogFull) so that it will soon step down.
 
-        ``taken`` means that the question may have taken effect anyway.
+        ``maybe_accepted`` means that the question may have taken effect anyway.
         """
         raise NotImplementedError
 
@@ -69,14 +69,14 @@ class Request:
         """Return whether to resend a question that may have taken effect. False means that the request has given up."""
         return True
 
-    def stranded(self, asked: bool) -> None:
+    def on_leader_overdue(self, maybe_accepted: bool) -> None:
         """Handle a partition that has had no reachable leader for so long that another node may serve the client
         better.
 
-        ``asked`` means that the previous leader may have executed the question.
+        ``maybe_accepted`` means that the previous leader may have executed the question.
         """
 
-    def handed_over(self) -> None:
+    def on_submitted(self) -> None:
         """Note that the local leader has the question, so `question` is needed only to retry at a later leader."""
 
     def withdraw(self) -> None:
@@ -102,4 +102,4 @@ class Request:
     def lost(self, error: LogError) -> None:
         """Handle an error that ends the wait at the local leader, usually the loss of its leadership."""
         self.holder = None
-        self.moved(error, taken=not isinstance(error, LogFull))
+        self.on_leader_unavailable(error, maybe_accepted=not isinstance(error, LogFull))

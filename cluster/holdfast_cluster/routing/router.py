@@ -5,8 +5,8 @@ node that is not connected to the leader routes through a node that is.
 
 A request to a partition without a leader is parked here, as is a request whose leader vanished; both are sent to the
 next leader. Commands are idempotent, so sending one twice does no harm. If no leader appears for a long time, this node
-may be the one that is cut off, and `Request.stranded` is called. In a single-node cluster no other node can lead, so
-requests are refused immediately.
+may be the one that is cut off, and `Request.on_leader_overdue` is called. In a single-node cluster no other node can
+lead, so requests are refused immediately.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Router(RequestHolder):
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
         self._leaderless_since = [time.monotonic()] * partitions
-        self._stranded: set[int] = set()  # partitions that have had no leader for too long
+        self._overdue: set[int] = set()  # partitions that have had no leader for too long
         self._parked: list[dict[Request, bool]] = [{} for _ in range(partitions)]
         self._retry_timer: asyncio.TimerHandle | None = None
         self._refresh_scheduled = False
@@ -103,7 +103,7 @@ class Router(RequestHolder):
         """Return whether the partition has a leader that this node can reach."""
         return self._leaders[partition] is not None
 
-    def is_stranded(self, partition: int) -> bool:
+    def is_leader_overdue(self, partition: int) -> bool:
         """Return whether the partition has had no leader for so long that another node may serve clients better."""
         leaderless = self._leaders[partition] is None and not self.alone
         return leaderless and time.monotonic() - self._leaderless_since[partition] > LEADERLESS_SECONDS_MAX
@@ -172,9 +172,9 @@ class Router(RequestHolder):
             )
             self._leaders[partition] = leader
             self._leaderless_since[partition] = time.monotonic()
-            self._stranded.discard(partition)
+            self._overdue.discard(partition)
             for request in waiting:
-                request.moved(NotLeader(partition, None), taken=True)
+                request.on_leader_unavailable(NotLeader(partition, None), maybe_accepted=True)
             self._ask_parked(partition)
         if (self.leads, self.reaches) != before_all:
             self.on_leading()
@@ -208,34 +208,34 @@ class Router(RequestHolder):
         elif self.alone:
             request.answered(refusal(_no_leader(request.partition)))
         else:
-            self._park(request, asked=False)
+            self._park(request, maybe_accepted=False)
 
     def resend(self, request: Request) -> None:
         """Park a request whose leader has stepped down, until there is a new one."""
         assert not self.alone, "a single node has no other leader to wait for"
-        self._park(request, asked=True)
+        self._park(request, maybe_accepted=True)
 
-    def _park(self, request: Request, asked: bool) -> None:
-        """Hold a request until there is a leader. ``asked`` means that an earlier leader may have executed it."""
+    def _park(self, request: Request, maybe_accepted: bool) -> None:
+        """Hold a request until there is a leader. With ``maybe_accepted``, an earlier leader may have executed it."""
         request.holder = self
-        self._parked[request.partition][request] = asked
+        self._parked[request.partition][request] = maybe_accepted
         if self._retry_timer is None:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_SECONDS, self._retry_parked)
-        if request.partition in self._stranded:
-            request.stranded(asked)
+        if request.partition in self._overdue:
+            request.on_leader_overdue(maybe_accepted)
 
     def _ask_parked(self, partition: int) -> None:
         """Send the partition's parked requests to its leader, or notify them once if it has long had none."""
         leader = self._leaders[partition]
         if leader is not None:
             parked, self._parked[partition] = self._parked[partition], {}
-            for request, asked in parked.items():
-                if not asked or request.may_resend():
+            for request, maybe_accepted in parked.items():
+                if not maybe_accepted or request.may_resend():
                     leader.ask(request)
-        elif partition not in self._stranded and self.is_stranded(partition):
-            self._stranded.add(partition)
-            for request, asked in list(self._parked[partition].items()):
-                request.stranded(asked)
+        elif partition not in self._overdue and self.is_leader_overdue(partition):
+            self._overdue.add(partition)
+            for request, maybe_accepted in list(self._parked[partition].items()):
+                request.on_leader_overdue(maybe_accepted)
 
     def _retry_parked(self) -> None:
         self._retry_timer = None

@@ -14,7 +14,7 @@ from holdfast_cluster.routing import remote_node
 from holdfast_cluster.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.routing.links import Links
 from holdfast_cluster.routing.messages import Answer, Asked, Message, Refused, Result, StartCall, encode
-from holdfast_cluster.routing.remote_node import RemotePartitions
+from holdfast_cluster.routing.remote_node import RemoteNodes
 from holdfast_cluster.routing.request import Request
 from holdfast_cluster.routing.router import Router
 from holdfast_log.network.transport_memory import MemoryNetwork
@@ -60,7 +60,7 @@ class Nodes:
             router = self.routers[name] = Router(1, alone=False)
             partition = self.partitions[name] = Partition()
             router.host(cast("PartitionProcessor", partition))
-            RemotePartitions(links, router, f"{name}:8081")
+            RemoteNodes(links, router, f"{name}:8081")
         for name, links in self.links.items():
             for other in "abc".replace(name, ""):
                 links.connect(other, other)
@@ -93,7 +93,7 @@ class Client(Request):
     def answered(self, answer: Answer) -> None:
         self.answers.append(answer)
 
-    def moved(self, error: LogError, taken: bool) -> None:
+    def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         self.router.resend(self)
 
     async def answer(self) -> Answer:

@@ -358,6 +358,31 @@ def test_three_machines_upgrade_to_two_processes_each_and_survive_the_loss_of_on
 
 
 @pytest.mark.long
+@pytest.mark.slow(20)
+@pytest.mark.timeout(600)
+def test_a_server_with_two_processes_is_backed_up_and_restored(tmp_path, stack):
+    server, url = stack.enter_context(Server(tmp_path)), f"file://{tmp_path}/backups"
+    server.settings += ["log.segment_size=1MiB", f"backup.url={url}"]
+    server.start(2)
+    counters = Counters(tmp_path, server, stack)
+    server.wait_for_placement({"node-1": 2, "node-1+1": 2})
+    counters.add_to_all(server)
+    assert server.cli("backup", "now").returncode == 0
+    groups = json.loads(server.cli("backup", "status", "--json").stdout)["groups"]
+    assert {group["node"] for group in groups} == {"node-1", "node-1+1"}
+    assert server.stop() == 0
+    shutil.rmtree(server.data)
+
+    restored = CliRunner().invoke(cli, ["restore", url, "--data-dir", str(server.data)])
+    assert restored.exit_code == 0, restored.output
+    server.start(2)
+    server.wait_until_ready()
+    assert server.cli("cluster", "resume").returncode == 0
+    server.wait_for_placement({"node-1": 2, "node-1+1": 2})
+    counters.add_to_all(server)
+
+
+@pytest.mark.long
 @pytest.mark.slow(40)
 @pytest.mark.timeout(900)
 def test_a_cluster_is_recovered_from_the_processes_of_one_machine(tmp_path, stack):

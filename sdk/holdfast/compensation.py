@@ -96,7 +96,7 @@ class Saga:
         if self._failures:
             assert error is not None, "compensations run only after an error"
             cause = final_cause(error) or Cancelled()
-            message = f"{cause.message}; these steps could not be undone: {'; '.join(self._failures)}"
+            message = f"{cause.message}; and this could not be undone: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
 
     # ---------------------------------------------------------------- in an ``async def`` handler

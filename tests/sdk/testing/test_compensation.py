@@ -133,7 +133,7 @@ async def test_retryable_failure_runs_no_compensation() -> None:
 
 async def test_failed_compensation_is_reported_and_the_others_still_run() -> None:
     async with Engine([travel]) as engine:
-        with pytest.raises(TerminalError, match="no car left; these steps could not be undone: fail") as failed:
+        with pytest.raises(TerminalError, match="no car left; and this could not be undone: fail") as failed:
             await engine.call(half_undone)
         assert failed.value.code == 410
         assert world == ["undone first, after the other failed"]

@@ -76,6 +76,8 @@ class DurableLog:
         self._watch = watch
         self._next_flush = 1
         self._positions: dict[str, int] = {}  # by segment, the offset after the last flush read
+        self._seed: int | None = None  # The checksum seed of the current WAL, which identifies it.
+        self._abandoned_seeds: set[int | None] = set()
 
     def group(self, number: int) -> DurableGroup:
         found = self.groups.get(number)
@@ -106,12 +108,20 @@ class DurableLog:
             group.term, group.vote, group.first = now.term, now.vote, now.first
             group.trimmed_term, group.entries = now.trimmed_term, now.entries
 
+    def abandon(self) -> None:
+        """Forget the current WAL, which is damaged. Its segments are ignored until the node has set them aside."""
+        self._abandoned_seeds.add(self._seed)
+        self.replaced(self._disk)
+
     def _read(self, path: str) -> None:
         data = self._disk.durable_content(path)
         try:
             seed = nonce_seed(decode_segment_header(data[:SECTOR_BYTES]).nonce)
         except BadHeader:
             return  # a damaged header, which the node detects by itself
+        if seed in self._abandoned_seeds:
+            return
+        self._seed = seed
         position = self._positions.get(path, SECTOR_BYTES)
         while (header := decode_flush_header(data, position, seed)) is not None:
             span = flush_span(header.body_bytes)

@@ -291,7 +291,7 @@ class SimulatedNode:
         if self._env.settings.nodes == 1:
             self.is_damaged = True
         else:
-            self.durable.replaced(self.disk)  # The node sets the WAL aside and starts a new one.
+            self.durable.abandon()  # The node sets the WAL aside and starts a new one.
 
     def backup(self) -> Backup:
         """Return a copy of the disk as a power loss would leave it now."""

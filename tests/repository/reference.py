@@ -145,8 +145,13 @@ def _options(text: str) -> list[type]:
     """
     named = set(re.findall(r"\*\*options: Unpack\[(\w+)\]", text))
     places = [module for name, module in sorted(sys.modules.items()) if name.split(".")[0] == holdfast.__name__]
-    found = {item for module in places for item in vars(module).values() if is_typeddict(item)}
+    found = {item for module in places for item in vars(module).values() if _is_typeddict(item)}
     return sorted((item for item in found if item.__name__ in named), key=lambda item: item.__name__)
+
+
+def _is_typeddict(item: object) -> bool:
+    """Check the real type first, because ``isinstance`` would evaluate a lazy object such as Django's settings."""
+    return issubclass(type(item), type) and is_typeddict(item)
 
 
 def _own_names(module: str) -> list[str]:

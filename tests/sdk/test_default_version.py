@@ -38,6 +38,11 @@ async def buy(ctx) -> None:
 }
 
 
+def app_modules():
+    tops = {name.partition("/")[0].removesuffix(".py") for name in FILES} | {"somelibrary"}
+    return [name for name in sys.modules if name.partition(".")[0] in tops]
+
+
 @pytest.fixture
 def version_of(tmp_path, monkeypatch):
     def compute(folder, changed="", newline="\n", **options):
@@ -50,15 +55,16 @@ def version_of(tmp_path, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(sys, "path", [str(root), str(root / "site-packages"), *sys.path])
             patch.setitem(sys.modules, "__main__", main)
+            for name in app_modules():  # Other tests may have imported modules with these names.
+                patch.delitem(sys.modules, name)
             invalidate_caches()
             try:
                 service = import_module("shop.handlers").shop
                 service.options.update(options)
                 return Endpoint([service], connect="127.0.0.1:1").version
             finally:
-                for name in list(sys.modules):
-                    if name.partition(".")[0] in ("shop", "rounding", "somelibrary"):
-                        del sys.modules[name]
+                for name in app_modules():
+                    del sys.modules[name]
 
     return compute
 

@@ -31,6 +31,10 @@ def code_of(commit: str, directory: Path) -> list[str]:
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(code)
+    # These releases read their version from the metadata of the distribution "holdfast", which is no longer installed.
+    metadata = code / PACKAGES[0] / "holdfast-0.1.0.dist-info" / "METADATA"
+    metadata.parent.mkdir(exist_ok=True)
+    metadata.write_text("Metadata-Version: 2.1\nName: holdfast\nVersion: 0.1.0\n")
     return [str(code / package) for package in PACKAGES]
 
 

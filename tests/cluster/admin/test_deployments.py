@@ -164,7 +164,9 @@ async def test_a_command_that_is_never_applied_times_out(node: MemoryNode) -> No
 
     node.partitions[0].silent = True
     with pytest.raises(Unavailable, match="may still"):
-        await commands.ask(node.partitions[0], lambda number: RemoveDeployment("dp_1", number), seconds_max=0.01)
+        await commands.submit_command(
+            node.partitions[0], lambda number: RemoveDeployment("dp_1", number), seconds_max=0.01
+        )
     assert node.partitions[0].waiters.take_request(1) is None, "the waiter was removed"
 
 

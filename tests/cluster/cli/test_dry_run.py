@@ -15,6 +15,7 @@ from tests.waiting import eventually
 READ_ONLY = {
     *(("status",), ("nodes",), ("partitions",), ("top",), ("config",), ("sql",)),
     *(("cluster", "status"), ("cluster", "verify")),
+    *(("backup", name) for name in ("status", "now", "verify")),  # `now` only uploads early what would be uploaded.
     *(("deployments", "list"), ("deployments", "describe")),
     *(("invocations", name) for name in ("list", "describe", "why", "replay", "check", "attach")),
     *(("log", name) for name in ("read", "tail", "find-tail")),

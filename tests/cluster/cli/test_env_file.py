@@ -27,7 +27,7 @@ URL=db://${REAL}/x?a=${FIRST}
 
 @pytest.fixture(autouse=True)
 def environment() -> Iterator[None]:
-    with mock.patch.dict(os.environ, {"REAL": "real"}):
+    with mock.patch.dict(os.environ, {"REAL": "real"}, clear=True):
         yield
 
 

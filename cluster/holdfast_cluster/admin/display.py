@@ -1,4 +1,7 @@
-"""Formats values for operators: short and printable, with their size if they are not shown in full."""
+"""Formats values for operators: short and printable, with their size if they are not shown in full.
+
+A *scope* is an optional namespace for keys: the same key in two scopes names two objects.
+"""
 
 from __future__ import annotations
 

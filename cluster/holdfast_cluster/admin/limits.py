@@ -1,4 +1,8 @@
-"""Sets and removes operators' limit rules, which are stored in partition 0 and distributed to all nodes."""
+"""Sets and removes operators' limit rules, which are stored in partition 0 and distributed to all nodes.
+
+A *limit* bounds how many invocations or steps run at once, or how many start per period. A *rule* overrides the limits
+whose names match its pattern.
+"""
 
 from __future__ import annotations
 

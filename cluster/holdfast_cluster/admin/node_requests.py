@@ -1,6 +1,8 @@
 """Admin requests to a specific node, about its own replicas or observations, regardless of leadership.
 
 They use the same messages as requests to a partition's leader (see `leader_requests`), on a separate channel.
+
+A request is called a *question*, and travels in `Asked`; its *answer* returns in `Answered`, with the same number.
 """
 
 from __future__ import annotations

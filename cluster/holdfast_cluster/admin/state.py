@@ -3,6 +3,8 @@
 A response is limited in entries and in bytes, and its page token marks where the next one starts. A list of all keys
 has the names of their state, but no values. An edit is an ordinary command: it is applied atomically, in order with all
 other changes to the key. A handler that is running at that time continues with the state that it already has.
+
+In the STATE table, the rows of one key form a *group*, with one row for each state name.
 """
 
 from __future__ import annotations

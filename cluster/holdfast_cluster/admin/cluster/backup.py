@@ -1,4 +1,8 @@
-"""The backup as a whole: the name of its archive, its status across nodes, and flushing it."""
+"""The backup as a whole: the name of its archive, its status across nodes, and flushing it.
+
+The *archive* is this cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
+public log (a log that users append to); its leader uploads its entries and snapshots.
+"""
 
 from __future__ import annotations
 

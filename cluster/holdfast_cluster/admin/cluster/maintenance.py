@@ -102,6 +102,7 @@ class ReplicaMaintenance:
             if not replica.digest and not replica.failure:
                 replica.failure = f"it could not be hashed at entry {index}, as the other replicas were; try again"
         found = [replica.digest for replica in replicas if replica.digest]
+        # A single digest proves nothing, unless the partition has only one replica.
         same = len(set(found)) == 1 and (len(found) > 1 or len(replicas) == 1)
         return pb.VerifyPartitionResponse(same=same, replicas=replicas)
 

@@ -1,4 +1,9 @@
-"""Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests."""
+"""Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests.
+
+A *placement* names the nodes that should host a partition, and the one that should lead it. Each process of a *server*
+is a node. A *trouble* is a problem that will not resolve by itself soon, such as paused invocations or an unreachable
+endpoint.
+"""
 
 from __future__ import annotations
 
@@ -276,6 +281,7 @@ def _changed_placement(
         leader = request.target if leader == source else leader
     if leader and leader not in voters:
         raise InvalidRequest(f"leader: {leader[:80]!r} does not host partition {request.partition}; {listed} do")
+    # A held leader was chosen by an operator, and balancing leaves it in place.
     held = not request.balance and (bool(request.leader) or (placement.held and leader == placement.leader))
     return DesiredPlacement(tuple(sorted(voters)), leader, held)
 

@@ -1,6 +1,9 @@
 """Lists the workers of the whole cluster, and finds the invocations whose version has no worker left.
 
 Workers are not stored anywhere: each node reports its own sessions, and the reports are merged by the worker's name.
+
+A *worker* is an app process that connects to the cluster to run handlers. All workers of one version are one
+deployment. A *trouble* is a problem that is reported to operators.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ a deadlock, which only an operator can resolve.
 
 A waiting handler stays at its endpoint for a while before it is suspended. During that time, it is taken to wait for
 the commands in its journal that have no result.
+
+An *attempt* is one run of a handler at its app's endpoint. A *permit* is the right to run under a concurrency or rate
+limit. An *awakeable* is a result that a handler waits for, and that any client with its id can complete.
 """
 
 from __future__ import annotations

@@ -277,6 +277,7 @@ def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuse
     except CatalogError as error:
         refused = Refused(f"the invocation can't run on that deployment: {error.message}")
         early = row.status in (Status.SCHEDULED, Status.INBOXED)
+        # 425 if it has not started, 400 if only the deployment is at fault; 0 leaves the error's default status.
         refused.http_status = TOO_EARLY if early else 400 if row.status in valid_statuses else 0
         raise refused from error
 

@@ -1,4 +1,8 @@
-"""``holdfast backup``"""
+"""``holdfast backup``
+
+The *archive* is the cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
+public log.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Generates consistent configuration files for the nodes of a new cluster."""
+"""Generates consistent configuration files for the nodes of a new cluster.
+
+The *fabric* port is the one for traffic between nodes.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 PORTS_PER_NODE = 10
+# A node's fabric port, for traffic between nodes, is this far above its first port.
 FABRIC_OFFSET = 3
 RESTART_SECONDS = 3.0
 """Delay before a restart, long enough to watch the other nodes take over."""

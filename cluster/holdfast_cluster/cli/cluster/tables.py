@@ -1,4 +1,7 @@
-"""The table rows for nodes and partitions that several commands share. They are designed to fit 80 columns."""
+"""The table rows for nodes and partitions that several commands share. They are designed to fit 80 columns.
+
+A column name that ends with ">" is right-aligned. The *fabric* address is the one for traffic between nodes.
+"""
 
 from __future__ import annotations
 

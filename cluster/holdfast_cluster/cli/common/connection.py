@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 
 RPC_SECONDS_MAX = 30.0
+"""Deadline of every RPC except calls of handlers, which may take any time."""
 RETRY_SECONDS_MIN = 0.5
 """Least time that must be left for a retry. One that times out leaves it unknown whether anything was started."""
-"""Deadline of every RPC except calls of handlers, which may take any time."""
 MESSAGE_BYTES_MAX = 80 * 1024 * 1024
 """More than twice the largest value, so that every response of a node can be received."""
 

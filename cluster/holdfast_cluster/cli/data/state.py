@@ -1,4 +1,7 @@
-"""``holdfast state``"""
+"""``holdfast state``
+
+A *scope* is an optional namespace for keys: the same key in two scopes names two objects.
+"""
 
 from __future__ import annotations
 

@@ -36,6 +36,7 @@ async def watch(root: Path, suffixes: tuple[str, ...], changed: Callable[[list[s
     """Call ``changed`` with the names of changed files that have one of the ``suffixes``, until cancelled."""
     directories, seen = _scan(root, suffixes)
     while True:
+        # The directories being watched. The watch is restarted when a scan finds a different set.
         watch_invocation = directories
         async with aclosing(_scan_triggers(watch_invocation, suffixes)) as triggers:
             async for _ in triggers:

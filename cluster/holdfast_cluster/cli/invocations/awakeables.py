@@ -1,4 +1,7 @@
-"""``holdfast awakeables``"""
+"""``holdfast awakeables``
+
+An *awakeable* is a result that a handler waits for, and that any client with its id can complete.
+"""
 
 from __future__ import annotations
 

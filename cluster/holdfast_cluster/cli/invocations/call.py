@@ -118,6 +118,7 @@ def _follow_stream(
 
 
 def _print_part(part: Any, as_json: bool) -> None:
+    """Print a part of a stream. A part without items is a rewind: only the first ``part.index`` items remain valid."""
     if as_json:
         for item in part.items:
             click.echo(printable_json({"item": value_of(item)}))

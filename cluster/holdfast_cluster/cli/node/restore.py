@@ -1,4 +1,8 @@
-"""``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares."""
+"""``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares.
+
+An *archive* is one cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
+public log. A *bookmark* records how far a Kafka subscription has read one Kafka partition.
+"""
 
 from __future__ import annotations
 

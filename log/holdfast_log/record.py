@@ -77,7 +77,10 @@ class ScannedRecord(Record, frozen=True, gc=False):
 
 
 class PeerNote(msgspec.Struct, array_like=True):
-    """This node's record of another member of a group: its disk, its last start and its promises."""
+    """This node's record of another member of a group: its disk, its last start and its promises.
+
+    ``incarnation`` is the random id of its WAL, and ``boot`` that of its last process start.
+    """
 
     node: str
     incarnation: bytes

@@ -1,4 +1,7 @@
-"""The handshake in which two nodes identify each other before any other message is read."""
+"""The handshake in which two nodes identify each other before any other message is read.
+
+A pair of nodes has one connection for Raft, and a second one, the *link*, for the messages of the layers above the log.
+"""
 
 from __future__ import annotations
 

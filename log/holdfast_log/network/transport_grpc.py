@@ -1,4 +1,8 @@
-"""The gRPC transport: one bidirectional RPC per pair of nodes."""
+"""The gRPC transport: one bidirectional RPC per pair of nodes.
+
+It implements the service Fabric of fabric.proto. Each side streams Batches of messages, starting with its handshake
+(`Hello`). A checked Batch is *sealed*: serialised into an outer Batch, together with its checksum.
+"""
 
 from __future__ import annotations
 

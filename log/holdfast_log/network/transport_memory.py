@@ -3,6 +3,9 @@
 It runs on the scheduler's time. For each message, ``fate`` returns the delays after which it arrives: none, one or
 several. Messages can thus be lost, reordered and duplicated, which happens on a real network only when a connection
 breaks.
+
+A `Parcel` is a message with the number of its Raft group. In the handshake (`Hello`), ``incarnation`` identifies a
+node's write-ahead log, and ``boot`` its process starts.
 """
 
 from __future__ import annotations

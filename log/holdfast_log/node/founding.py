@@ -2,6 +2,9 @@
 
 A restore and a recovery both have tables but no usable log. They write a WAL in which each group starts after the last
 entry that its tables have applied, with a membership of their choice.
+
+A *restore* starts from a backup, and a *recovery* from the disks that survive the loss of a majority. The *tables* are
+the state that a partition has built by applying its Raft log.
 """
 
 from __future__ import annotations

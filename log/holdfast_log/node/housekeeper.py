@@ -2,6 +2,8 @@
 
 If no new segment can be created, because the disk is full or the process is out of file handles, `check_space` refuses
 proposals before the existing segments run out, and creation is retried until it succeeds.
+
+A *segment* is one file of the write-ahead log (WAL). It is *dead* when none of its entries is needed any more.
 """
 
 from __future__ import annotations

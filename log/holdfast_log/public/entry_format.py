@@ -15,6 +15,9 @@
               +------+---------------+-------------+-----------+        all little-endian
 
 Records are never parsed: a request's bytes are joined here and sliced again for a reader.
+
+A public log stores users' records, numbered by *offset*, in Raft entries. A *trim* discards the oldest records. A
+*producer* is a named writer that numbers its records with *sequences*, so that duplicates can be detected.
 """
 
 from __future__ import annotations

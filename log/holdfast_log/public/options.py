@@ -1,4 +1,7 @@
-"""The limits of public logs."""
+"""The limits of public logs.
+
+A *public log* is a replicated sequence of users' records, which are batched into the entries of one Raft group.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A repeated request is recognised by producer and sequence. The state is bounded, and eviction depends only on the log,
 never on a clock, so that all replicas agree. Beyond `PRODUCERS_MAX` the producer with the oldest last append is
 evicted; beyond `RANGES_MAX`, a producer's oldest range.
+
+A *producer* is a named writer that numbers its own records with *sequences*; *offsets* number all records of the log.
 """
 
 from __future__ import annotations

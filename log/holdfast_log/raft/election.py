@@ -1,4 +1,7 @@
-"""The election timer, and the tally of votes."""
+"""The election timer, and the tally of votes.
+
+A *forgetful* voter reports that its disk may have lost an earlier vote; for when its vote counts, see `quorum`.
+"""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ class Configuration(msgspec.Struct, frozen=True):
         return self.voters.all() | self.learners
 
     def relies_on(self, node: str) -> bool:
-        """Return whether safety may depend on ``node`` remembering its promises.
+        """Return whether safety may depend on ``node`` remembering its votes and acknowledgements.
 
         It does not if the node is not a voter, or if it is one of two voters: the other knows every decision, and none
         is made without it. During a change this must hold for both voter sets, as the new voters may already decide.

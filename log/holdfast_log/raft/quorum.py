@@ -3,9 +3,10 @@
 A group has one set of voters, or two while its membership changes (joint consensus, Raft dissertation, section 4.3).
 With two sets, a majority of each is needed.
 
-A *forgetful* voter, which has lost what it promised (see `trust`), does not count. The exception is a pair of voters of
-which the other is intact: that one knows every decision, and none is made without it. A forgetful voter that is being
-removed counts until it has left, since it only agrees that the remaining voters may continue without it.
+A *forgetful* voter, whose disk has lost votes or acknowledged entries (see `trust`), does not count. The exception is a
+pair of voters of which the other is intact: that one knows every decision, and none is made without it. A forgetful
+voter that is being removed counts until it has left, since it only agrees that the remaining voters may continue
+without it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A check that a promise is durable must not rely on the node that made it. This module decodes each flush once it is
 synced, with the WAL's own decoders, into one plain list per group.
+
+A *promise* is a vote or an acknowledgement, and a *flush* is the records of one write and fdatasync of the WAL.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ Watch = Callable[[int, DurableGroup, ScannedRecord, int], None]
 """Receives the group's number, the group before the record is applied, the record, and its payload's checksum."""
 
 
+# The groups, the flushes, the next flush's number, and the read position in each segment.
 DurableState = tuple[dict[int, DurableGroup], list[tuple[str, int, int]], int, dict[str, int]]
 
 

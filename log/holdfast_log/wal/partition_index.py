@@ -5,6 +5,9 @@
     trimmed   first                    last
     .........|=====|=====|=====|=======|
               terms, places and lengths at position index - first
+
+A *segment* is one file of the write-ahead log (WAL). Besides Raft's state, the index holds ``peers``, this node's notes
+of each member's disk and acknowledgements, and ``flagged``, which means that this disk has lost acknowledged data.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ class PartitionIndex:
         self.commit = 0
         self.bytes = 0  # total size of the partition's entries in the segments
         self.memberships: list[tuple[int, bytes]] = []
-        """(index, payload) of the CONFIG entries in index order, including the last trimmed one; see `membership`."""
+        """(index, payload) of the CONFIG entries in order, including the last trimmed one; see `membership_at`."""
 
         self.peers: dict[str, PeerNote] = {}
         self.flagged = False

@@ -1,5 +1,8 @@
 """Plans the registration of a discovered endpoint, before any command is proposed.
 
+The result is a *deployment*: one version of an app at one address. Each of its services gets a *revision* number, and
+new invocations go to the deployment with the highest one.
+
 ====================  =======================  =====================================================
 address known         same services as before  outcome
 ====================  =======================  =====================================================

@@ -9,6 +9,8 @@ A limit's numbers come from the first of these that has any:
 
 Operators' rules are laid over that, the most specific one on top. Each replaces only what it sets: the concurrency, the
 rate, or both. A rule that sets neither lifts the limit.
+
+Names that start with ``@`` (`SCOPE`) are the limits of scopes, which are namespaces for keys.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Commands of format 2 that hold one command for each of many invocations, column by column.
 
 No leader of this release proposes them. They are applied as the single commands that they stand for, in order.
+
+Those are `Invoke`, which starts an invocation, and `Effects`, which holds the frames that a run of its handler sent.
 """
 
 from __future__ import annotations

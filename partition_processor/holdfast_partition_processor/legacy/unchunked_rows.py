@@ -1,5 +1,8 @@
 """Journals, completions and results as formats 1 and 2 stored them, row by row, and their migration into chunks.
 
+A *chunk* stores many rows of one invocation as one LMDB value. A *write-back* writes a partition's changed rows to its
+file. In a row's key, ``group`` identifies the invocation and ``sub`` the row.
+
 While a partition's log has format 1 or 2, its file keeps that layout: nodes of the earlier release can install its
 snapshots, and the node can be rolled back. From the write-back that records format 3 on, each write-back moves some
 invocations into chunks, and also those that it writes to. A move is part of the write-back's transaction, and all rows

@@ -9,6 +9,8 @@
 
 A source counts all its messages with one counter, and its leader ships them in order per target; so for one target the
 numbers rise, with gaps.
+
+In OUTBOX, the first part of a row's key (``group``) is the target, and the second (``sub``) the message's number.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A run is an ordinary invocation. Its id is derived from the schedule's name and the due time, so the same run can't
 start twice.
 
+A *backfill* is an operator's request to run past due times. A *catch-up* runs the due times that were missed.
+
 The overlap policy is meant for a run that takes longer than its interval. A run can also be active at the next due time
 merely because it started late: it belongs to a backfill or a catch-up, waited behind one, or was held up by a
 fail-over. The regular run is then *deferred*: it waits instead of being skipped or cancelling the active run.

@@ -1,5 +1,8 @@
 """`apply`: the only function that changes state. It yields the same result on every replica.
 
+It applies a log entry, which is a batch of commands, to the partition's tables. It returns *actions*: side effects,
+such as a reply or the start of a handler, which the leader then carries out.
+
 It is total: any decodable batch produces rows and actions, never an exception. Obsolete commands (an old attempt's
 effects, a timer without a row, a duplicate message) are ignored, and invalid input from an endpoint or a client is
 refused before any of it is stored. An exception from `apply` is a bug in Holdfast.

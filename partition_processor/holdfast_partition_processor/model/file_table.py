@@ -1,6 +1,8 @@
 """The interface through which a partition's store reads one table from its LMDB file.
 
 It hides how the rows are laid out in the file. A row's key has two parts, ``group`` and ``sub``; see `model.tables`.
+
+The group names the rows that are read together, and the sub orders them. ``start`` is a sub, except in `groups`.
 """
 
 from __future__ import annotations

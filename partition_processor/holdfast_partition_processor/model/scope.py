@@ -5,6 +5,9 @@ depends on keys (ids, partitions, locks, state) separates scopes without knowing
 
     \\x1f acme \\x1f ada        the key ada in the scope acme
     ada                       the key ada without a scope
+
+A call in a scope may also name a *limit key*, such as ``api/user42``. It puts the call under the narrower concurrency
+and rate limits ``@acme/api`` and ``@acme/api/user42``, besides the scope's own, ``@acme``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Read-only queries about one invocation: its result, events, stream and callees."""
+"""Read-only queries about one invocation: its result, events, stream and callees.
+
+*Events* are its failed attempts and the operators' interventions. Its *stream* holds the items that it emits for
+readers. A stream's row without values is a rewind marker: the items from offset ``void`` on were retracted.
+"""
 
 from __future__ import annotations
 

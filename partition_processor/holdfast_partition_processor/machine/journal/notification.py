@@ -2,6 +2,8 @@
 
 A notification is a *completion* (the result of a command, identified by its completion id) or a *signal* (a message
 from outside, identified by index or name). COMPLETED_COMMANDS maps each key to the notification's journal index.
+
+A *sub key* is the part of a row's key that follows the invocation's id.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Grants and releases the permits of limits, and orders their waiters.
 
+A *permit* is the right to run under a concurrency or rate limit. An invocation's *flow* holds its limits (``uses``),
+its priority, and its *fairness key*, such as a tenant's name.
+
 One partition owns each limit, wherever its invocations are. It counts the permits that it grants, so the limit is never
 exceeded. Permits are released by messages that arrive exactly once::
 

@@ -9,6 +9,9 @@
 
 When the attempt ends, `InvocationUpdate.save` releases the permits of its steps, unless they are detached. The next
 attempt requests them again.
+
+A *permit* is the right to run under a concurrency or rate limit. A *flow* holds limits (``uses``), a priority and a
+fairness key. A step is *detached* if it keeps running in the app after its attempt has lost the connection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The routes under ``/deployments``."""
+"""The routes under ``/deployments``.
+
+A deployment is one version of an app at an address, with the services that were discovered there. An invocation is
+pinned to the deployment on which it runs. The JSON is that of Restate's admin API.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 ``{id}`` in the path sets the request's field ``id``, and so does ``{backup=id}``. The other fields are query parameters
 for GET and DELETE, where they must be scalars, and the JSON body for other methods. Unknown names are refused. The
 response is the rpc's response as `document_of` writes it, which is also what the command line prints with ``--json``.
+
+An operation is one rpc of the gRPC Admin service, declared with its permission and whether it is audited.
 """
 
 from __future__ import annotations

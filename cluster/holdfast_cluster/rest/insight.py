@@ -1,4 +1,8 @@
-"""Read-only routes for diagnosis: journals, cluster health, recent metrics, change notification, and SQL."""
+"""Read-only routes for diagnosis: journals, cluster health, recent metrics, change notification, and SQL.
+
+An invocation may await a signal, which is a named message to it, or an awakeable, which is a future that another
+program completes by its id.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The routes under ``/invocations``: listing invocations, controlling them by id, and reading their streams."""
+"""The routes under ``/invocations``: listing invocations, controlling them by id, and reading their streams.
+
+To steer an invocation is to apply an operator's verb to it, such as cancel or pause. Its stream holds the items that
+its handler has emitted.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Responses show a placeholder instead of passwords and keys. A property that is sent back with the placeholder keeps its
 value.
+
+A subscription connects a topic (its source) to a handler (its sink). The plan is the stored list of all subscriptions
+and Kafka clusters.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 ``PUT /limits/rules`` and its bulk deletion are Restate's routes. Their rules apply to scopes and limit keys, and limit
 concurrency only. Restate's pattern ``acme/*`` is Holdfast's ``@acme/*``.
+
+A scope is a namespace that a caller puts a call into, such as ``acme``, and a limit key subdivides it, as in
+``acme/api/user42``. A rule sets the numbers of all limits whose names match its pattern.
 """
 
 from __future__ import annotations

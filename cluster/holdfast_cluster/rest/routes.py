@@ -13,6 +13,8 @@
 Most routes are written this way because their JSON is that of Restate's admin API. They also answer under the prefixes
 /v2 to /v5, which are versions of that API. A route that serves an rpc's own messages needs no function: see
 `generated`.
+
+An operation is one rpc of the gRPC Admin service. Those that change state are audited.
 """
 
 from __future__ import annotations

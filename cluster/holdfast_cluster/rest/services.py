@@ -1,4 +1,9 @@
-"""The routes under ``/services``: handlers, settings, and the state of objects and workflows."""
+"""The routes under ``/services``: handlers, settings, and the state of objects and workflows.
+
+The JSON is that of Restate's admin API; ``request.version`` is the version in the path's prefix, or 0. A manifest is
+what the app's code declares, overrides are an operator's settings, and ``in_force`` is the result of both and the
+defaults.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A source's client of the cluster: ingress connections for its feeds, and the admin requests that it needs."""
+"""A source's client of the cluster: ingress connections for its feeds, and the admin requests that it needs.
+
+A source is a program that starts an invocation for each Kafka record or outbox row. A feed (`feed.Feed`) delivers one
+numbered sequence of records to the cluster in order. A bookmark is the cluster's copy of how far a Kafka partition was
+read, and a `Blocker` holds and logs the reason why something is stuck.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@
 
 While a record is being retried, all earlier records are durable and no later one is sent. A source that restarts at or
 before `position` under the same producer name loses no record and duplicates none.
+
+Each record starts one invocation. The window holds the records that are not acknowledged yet. The producer name
+identifies the sequence to the cluster, which drops the offsets that it has already applied under that name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Runs a source as a process until SIGTERM or Ctrl-C, and manages the readers of Kafka subscriptions."""
+"""Runs a source as a process until SIGTERM or Ctrl-C, and manages the readers of Kafka subscriptions.
+
+A source starts an invocation for each Kafka record or outbox row. A subscription connects a topic (its ``source``) to a
+handler (its ``sink``), and a `Plan` lists subscriptions with their Kafka clusters.
+"""
 
 from __future__ import annotations
 

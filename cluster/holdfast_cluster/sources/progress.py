@@ -9,6 +9,9 @@
 
 A reader reports the failures that it sees through a `Blocker`. The failures that it cannot see, such as a library call
 that never returns, show as missing heartbeats. A process that hangs or dies stops reporting, which the cluster notices.
+
+A source is a Kafka subscription or an outbox table, whose records start invocations. A feed (`feed.Feed`) delivers one
+numbered sequence of records to the cluster in order, and a `Blocker` holds the current reason why something is stuck.
 """
 
 from __future__ import annotations

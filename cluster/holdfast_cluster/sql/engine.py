@@ -8,6 +8,9 @@
 
 Each statement gets its own read-only connection, which holds no data and has limits on time, rows and memory.
 Everything here runs in a worker thread.
+
+The column ``scope`` is the namespace of an object's key. A filter on ``service_key`` is pushed down to the partitions
+only if the scope is known, because the same key in two scopes names two objects.
 """
 
 from __future__ import annotations

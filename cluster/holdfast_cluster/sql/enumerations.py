@@ -1,4 +1,8 @@
-"""The columns that hold one of a fixed set of words, and those words."""
+"""The columns that hold one of a fixed set of words, and those words.
+
+An invocation's status has two spellings: `STORED_STATUS` in the table sys_invocation_status, and `LIVE_STATUS` in
+sys_invocation, which also distinguishes running from waiting for a retry.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@
 
 The event loop only opens views and carries messages. A partition that does not respond in time is omitted, and the
 result reports it as missing.
+
+A view is a read-only handle on one partition's tables, which one thread uses at a time. The catalog is the node's list
+of deployed services and limit rules. A scope is a namespace for the keys of objects and workflows.
 """
 
 from __future__ import annotations
@@ -312,14 +315,17 @@ class _Query:
         return encode(Answer(result, self._missing))
 
     def _newest(self, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool) -> tuple[int, Iterator[str]]:
+        """Implement `engine.Newest`: return how much of the OFFSET ``skipped`` was applied, and the ids by time."""
         from holdfast_cluster.sql.engine import FullSortRequired
 
         bounds = lookup_of(filters)
         after_ms = -1 if bounds.after_ms is None else bounds.after_ms
         before_ms = END_OF_TIME_MS if bounds.before_ms is None else bounds.before_ms
+        # These are the filters that a partition can apply while it lists invocations by time.
         alike = tuple(item for item in filters if ROWS[table].alike(frozenset({item.column})) is not None)
         request = TimeOrderRequest(table, before_ms, 0, alike)
         if oldest:
+            # With all times negated, the oldest invocations are the newest.
             request, after_ms = TimeOrderRequest(table, -after_ms, OLDER_COUNT_FIRST, alike, oldest=True), -before_ms
         if skipped < SEEK_OFFSET_MIN or any(item not in alike and not _is_bound(item) for item in filters):
             return 0, self._ids(request, after_ms)

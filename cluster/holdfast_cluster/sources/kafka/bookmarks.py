@@ -1,4 +1,8 @@
-"""Keeps the cluster's copy of a subscription's bookmarks up to date; `start_offset` explains their purpose."""
+"""Keeps the cluster's copy of a subscription's bookmarks up to date; `start_offset` explains their purpose.
+
+A bookmark records how far the subscription has read one Kafka partition. It outlives the consumer group's offset, which
+Kafka may delete.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Creates the librdkafka clients of a subscription, and queries its brokers. Every call here blocks."""
+"""Creates the librdkafka clients of a subscription, and queries its brokers. Every call here blocks.
+
+A subscription connects a topic to a handler. Holdfast drops duplicate records by their offset under a sequence name,
+which is committed as the metadata of the group's offset. A bookmark is Holdfast's own copy of how far a partition was
+read.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A dead letter must not be refused for its record's reason, or it would block the partition. So it has no key and no
 content type, its headers give the node no instructions, and it sheds what is too large.
+
+Instructions are the ``x-holdfast-`` headers, which set options of the invocation such as its expiry or limit.
 """
 
 from __future__ import annotations

@@ -17,6 +17,9 @@ An assigned partition goes through these states, and any doubt about its offsets
 There are two consumers. One joins the group and commits, and keeps its partitions paused; the other fetches from the
 offsets that it is given. With a single one, a start would have to succeed inside the rebalance callback, where an
 exception leaves librdkafka stuck, and a partition that a missing offset has stopped could not be restarted.
+
+A feed (`feed.Feed`) sends one partition's records to the Holdfast cluster in order. A bookmark is that cluster's copy
+of how far a partition was read, and a `Blocker` holds and logs the reason why reading is stuck.
 """
 
 from __future__ import annotations

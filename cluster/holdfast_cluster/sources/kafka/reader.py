@@ -2,6 +2,10 @@
 
 A subscription has one thread, which is a member of its consumer group (see `group`), and a feed for each assigned
 partition. A partition whose feed is full is paused while the others continue.
+
+A feed (`feed.Feed`) delivers one numbered sequence of records to the cluster in order, under a sequence name by which
+the cluster drops duplicates. A subscription's sink is the handler that it calls, and a bookmark is the cluster's copy
+of how far a partition was read.
 """
 
 from __future__ import annotations

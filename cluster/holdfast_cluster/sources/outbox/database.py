@@ -1,4 +1,9 @@
-"""The interface that the outbox table needs from a database; `postgres` and `sqlite` implement it."""
+"""The interface that the outbox table needs from a database; `postgres` and `sqlite` implement it.
+
+The outbox is a table in an app's database, each row of which starts one invocation. A reader is a process that sends
+these rows to the cluster, after numbering them with positions. The lease, a row of the reader table, identifies the one
+reader that is active.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A pooler in transaction mode gives each transaction another session. So correctness depends on no session state: there
 are no prepared statements, and settings and locks last for one transaction. A direct connection also uses its session,
 for speed only: it listens for new rows, and other readers take over as soon as it ends.
+
+The reader starts an invocation for each row of the app's outbox table, after numbering the rows with positions. The
+lease, a row of the reader table, identifies the one reader that is active.
 """
 
 from __future__ import annotations

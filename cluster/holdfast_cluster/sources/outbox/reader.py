@@ -9,6 +9,10 @@
 A row that the cluster refuses stays in the table with the reason, and the rows behind it continue. They also continue
 past rows for an unregistered service or handler, which wait in their order. `numbering` explains why an
 acknowledgement proves that a row has its invocation, and `table` how one reader takes over from another.
+
+The feed (`feed.Feed`) sends rows in order under a producer name, by which the cluster drops duplicates. A row's shape
+is its service, its handler and whether it has a key. Until the cluster has accepted a row of some shape, such rows are
+sent alone: each under a producer name of its own.
 """
 
 from __future__ import annotations

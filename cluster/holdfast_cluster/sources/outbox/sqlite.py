@@ -2,6 +2,8 @@
 
 A lock on a file next to the database keeps other readers waiting, and ends with the process. So an idle reader does not
 write, which would get in the way of the app's own writes.
+
+The reader starts an invocation for each row of the app's outbox table; `database.Database` documents the methods.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ wrote last, and replaces it. So a reader that was superseded, or whose database 
 and sessions only decide when another reader takes over, never whether that is safe.
 
 All methods block and raise DatabaseFailed.
+
+The outbox is a table in an app's database, each row of which starts one invocation. A row's number is its ``position``,
+and the cluster drops duplicates by that number and a producer name. The lease is the single row of a second table,
+which identifies the active reader.
 """
 
 from __future__ import annotations

@@ -213,6 +213,7 @@ class Expressions:
             if node != s.FunctionCall(name, node.arguments):
                 raise QueryError(f"{name} is not an aggregate: it takes no DISTINCT, ORDER BY, FILTER or OVER")
             self._context.is_random |= name == "random"
+            # A scalar function has no clauses to add, so `str` serves as the identity function.
             arguments = functions.Arguments(name, self._all(node.arguments), self._context.now, str)
             return functions.SCALARS[name](arguments)
         function = functions.AGGREGATES.get(name) or functions.WINDOW_FUNCTIONS.get(name)

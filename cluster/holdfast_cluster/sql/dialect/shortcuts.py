@@ -9,6 +9,9 @@ ORDER BY o LIMIT n``                SQLite keeps every column of a million rows 
 ``(target LIKE … OR …)``            Test the few distinct targets, then find the invocations by them.
 ``id IN (SELECT …)``                Add a member that matches nothing, see `never_empty`.
 ==================================  =========================================================================
+
+An invocation's target is the service, key and handler that it calls, as one string. Its attributes are named values by
+which it can be searched: a JSON column, and also the rows of sys_attributes.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class Translation(msgspec.Struct, frozen=True):
     columns: tuple[Column, ...] | None
     """The result columns; None for EXPLAIN, whose columns are SQLite's."""
     names_scope: bool
-    """Whether the column ``scope`` is named from the first condition on."""
+    """Whether the column ``scope``, the namespace of an object's key, is named in or after the first condition."""
     has_row_values: bool
     sets_may_be_empty: bool
     """Whether a subquery after IN may return no rows, see `shortcuts.never_empty`."""

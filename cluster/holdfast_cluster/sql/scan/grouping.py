@@ -8,6 +8,9 @@ Most stored rows have the same bytes for their target and status, and each such 
 MessagePack is self-delimiting, so rows with the same bytes there have the same target and status. A damaged prefix
 matches no known one, so its row is decoded and its checksum is verified. The target of a call to an object contains the
 key, so those rows are always decoded.
+
+An invocation's target is the service, handler and key that it calls. A kind is one group of equal rows, and
+`KindCounts` pairs an example row of each kind with the number of its rows.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ class RowGrouper:
     def __init__(self, columns: frozenset[str]) -> None:
         fields = {field for column in columns for field in _COLUMN_FIELDS[column]}
         self.question = frozenset(fields)
+        """The key under which the counts are cached; it is equal for queries that group rows alike."""
         self._read = frozenset(field.partition(".")[0] for field in fields)
         self.type = narrow(self._read | {"id", "status"})
         self._decode = msgspec.msgpack.Decoder(self.type).decode

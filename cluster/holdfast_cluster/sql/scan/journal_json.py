@@ -6,6 +6,10 @@ and the futures that an invocation waits for::
     {"Command": {"Sleep": {"wake_up_time": 1766203200000, "completion_id": 1, "name": "nap"}}}
     {"Notification": {"ty": {"Completion": "Sleep"}, "id": {"CompletionId": 1}, "result": "Void"}}
     {"FirstCompleted": [{"Single": {"CompletionId": 1}}, {"Single": {"SignalIndex": 1}}]}
+
+An entry is a command that the handler issued, or a notification: a command's result, matched by its completion id, or a
+signal from outside. ``code`` and ``body`` are an entry's message type and protobuf bytes. A future is a tree of the
+notifications that the handler awaits.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A page ends at a limit on rows, bytes or time, and names the position of the next page. So a view of the tables is open
 only briefly, however long the query takes. Filters are applied here, so that only matching rows are sent.
+
+`ROWS` describes how each SQL table is read. Its ``alike`` returns a grouper that sorts rows into kinds, which are equal
+in the given columns, so that a filter or a count handles each kind once. A ``place`` is a row's stored key.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """Maps a partition's stored rows to SQL rows: how each table's rows are found, and how each column is computed.
 
 Everything here runs in a worker thread over a `View`. A column without an entry is NULL.
+
+A stored row's key has two parts: its group holds the rows that are read together, such as one journal or one object's
+state, and its sub names the row within the group. The readers of columns index the tuple that their table's ``find``
+yields: (invocation id, sub, row) from `_by_id`, (service, key, sub, row) from `_by_object`, (service, key, lock) from
+`_locks`, and (sub, state) from `_limits`.
+
+A scope is a namespace for keys and limits, and a limit key names a limit within a scope. An invocation's flow holds its
+limits and priority.
 """
 
 from __future__ import annotations

@@ -103,6 +103,7 @@ def read_time_order_page(part: PartitionView, request: TimeOrderRequest) -> Time
         _CreationTimes(frozenset(item.column for item in request.filters)),
         all_pass(part, request.table, request.filters),
     )
+    # For each group of matching rows: its first time in the requested order, all its times, and its key range.
     ends: list[tuple[int, array[int], bytes, bytes]] = []
     place, later = b"", 0
     for next_place, found in part.view.counted(t.INVOCATIONS, b"", kinds):

@@ -6,6 +6,9 @@ A session's call names the node that it is for, and the routes to that node are 
 2. The addresses that the worker was given, a few times, because a load balancer may choose the right node.
 3. Any address that works, with the request to relay the session to the node.
 4. The node's own address again, with the full timeout.
+
+A *worker* is an app that connects to the nodes instead of listening for them. A *session* is one long gRPC call over
+which a node starts *attempts*, single runs of handlers. *Seeds* are the addresses that the worker was given.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@
                └────────┘ the stream broke: they are resent to whichever node responds
 
 Nodes drop duplicates, so resending is always safe.
+
+A *record* is one call of a handler whose result is not awaited. The producer numbers its records with increasing
+*offsets*, by which nodes recognise duplicates.
 """
 
 from __future__ import annotations

@@ -10,6 +10,12 @@ affect only this invocation are held briefly for the result of a step that start
 entry of the node's log; see `HeldCommands`.
 
 An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node.
+
+An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far. A
+*speculative* attempt runs a call that is still queued on its virtual object, on the state that the call ahead of it
+left. A *detached* step has outlived an earlier attempt in this process, and is adopted instead of run again. A *permit*
+lets a step run under a cluster-wide limit. `Open.features` is the level of protocol extensions that the node supports;
+endpoint.proto lists them.
 """
 
 from __future__ import annotations

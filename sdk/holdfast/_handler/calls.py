@@ -3,6 +3,9 @@
 Cancelling an invocation first cancels the calls that it awaits, then the invocation itself. If the cancel signal
 arrives before a call's id, it waits for that id, which the node sends right after the call. The order therefore depends
 only on the journal, and is the same on replay.
+
+Each result that a command expects gets a *completion id* (``number``), under which the node delivers it. A call has
+two: one for the callee's invocation id, and one for its result.
 """
 
 from __future__ import annotations

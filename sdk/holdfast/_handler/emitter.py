@@ -7,6 +7,8 @@
 
 A handler emits the same items in each attempt, so those that the node already has are skipped. A step may emit
 different items when it runs again, so the node is first asked to retract the step's earlier ones.
+
+*Items* are values, such as a model's tokens, that clients read from the invocation's stream while it runs.
 """
 
 from __future__ import annotations

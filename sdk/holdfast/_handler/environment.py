@@ -1,4 +1,7 @@
-"""The loop, executors, clocks and settings that the attempts of one process share."""
+"""The loop, executors, clocks and settings that the attempts of one process share.
+
+An *attempt* is one run of a handler, from the replay of its journal until it ends, fails or suspends.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The identity and input of the running invocation, as used by contexts and log records."""
+"""The identity and input of the running invocation, as used by contexts and log records.
+
+An *attempt* is one run of a handler; a retry or a resumption is a new one. A *completion id* numbers a step within its
+invocation, and *items* are the values that it emits to the invocation's stream.
+"""
 
 from __future__ import annotations
 

@@ -90,6 +90,7 @@ class ServiceBase:
         options: HandlerOptions,
     ) -> Any:
         def decorate(function: Callable[..., Any]) -> Handler[..., Any] | Keyed[..., Any]:
+            # Used without parentheses, the decorator adds two frames: `_decorate` and the method that called it.
             definition = self._add(type, function, name, options, serdes, depth=2 + 2 * direct)
             return Handler(definition) if type is HandlerType.SERVICE else Keyed(definition)
 

@@ -88,6 +88,7 @@ class Telemetry:
         """Start the span of a step's execution, and return ``done`` wrapped so that it ends the span."""
         from opentelemetry.trace import StatusCode, set_span_in_context
 
+        # CURRENT is (invocation, is_handler, completion id of the step).
         invocation = step.context[CURRENT][0]
         if invocation is None or invocation.trace is None:
             return done

@@ -138,6 +138,7 @@ class LogProducer:
         tasks = (reader, asyncio.create_task(self._write(call)), asyncio.create_task(self._watch()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            # The third task is `_watch`, which ends only if the node is silent.
             if not tasks[2].done():
                 # The reader receives the reason for the failed write.
                 await asyncio.wait((reader,), timeout=STATUS_WAIT_SECONDS)

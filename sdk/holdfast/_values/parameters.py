@@ -57,6 +57,7 @@ class Parameters:
         }
         self._single = self._serdes[self._parameters[0].name] if len(self._parameters) == 1 else None
         by_name = self._single is None or self._parameters[0].kind is inspect.Parameter.KEYWORD_ONLY
+        # The fast path of `decode`, for a handler with one positional parameter.
         self._plain = None if by_name or self._single is None else self._single.deserialize
 
     @property

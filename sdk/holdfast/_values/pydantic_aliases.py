@@ -190,5 +190,6 @@ def _read_as(name: str, field: dict[str, Any], config: dict[str, Any]) -> list[l
     by_name = config.get("validate_by_name") or config.get("populate_by_name")
     if alias is None or config.get("validate_by_alias") is False:
         return [[name]]
+    # An alias is one key, a list of paths (AliasChoices), or one path (AliasPath).
     paths: list[list[Any]] = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
     return [*paths, [name]] if by_name else paths

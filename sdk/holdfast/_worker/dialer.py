@@ -1,4 +1,7 @@
-"""Opens a worker's connections to nodes, with TLS and a token, and explains why a connection or call has failed."""
+"""Opens a worker's connections to nodes, with TLS and a token, and explains why a connection or call has failed.
+
+A *worker* is an app that connects to the nodes instead of listening for them.
+"""
 
 from __future__ import annotations
 

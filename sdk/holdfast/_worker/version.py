@@ -3,6 +3,8 @@
 The files are found by reading import statements, not by looking at what is loaded. So a module that a step imports only
 when it runs is included, and the result does not depend on what has run so far. Only contents are hashed, never paths,
 names or times. docs/deploying.md has the definition for users.
+
+A *worker* is an app that connects to the nodes. Workers with the same version count as running the same code.
 """
 
 from __future__ import annotations

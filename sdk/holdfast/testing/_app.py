@@ -1,6 +1,9 @@
 """The app of a test engine: it serves handlers like an endpoint process, but inside the test's process.
 
 Node and app use the ordinary session protocol. Their flushes are passed directly instead of over a socket.
+
+A *session* is the multiplexed connection over which the node runs handlers, and a *flush* is the bytes that one side
+has buffered for the other.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The signals of one attempt: awakeables, which have an index, and signals with a name.
 
 A signal may arrive before or after the handler asks for it, so each side waits here for the other.
+
+A *signal* is a value sent to a running invocation. An *awakeable* is a future that outside code completes once, by its
+id; a name can receive many signals. A *checkpoint* restarts the handler with an empty journal, so it must record which
+signals were consumed.
 """
 
 from __future__ import annotations

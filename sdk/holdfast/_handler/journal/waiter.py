@@ -1,4 +1,8 @@
-"""The interface through which the journal delivers notifications to futures and timers."""
+"""The interface through which the journal delivers notifications to futures and timers.
+
+A *notification* is a journal entry from the node: the result of a command, or a *signal*, which is a value sent to the
+running invocation.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 The handler's futures are asyncio futures that notifications complete. Their hash is a number assigned in program order,
 because asyncio stores futures in sets, and a set's order must be the same on replay. They are not coroutines, because
 `asyncio.wait` rejects those; `InvocationLoop.create_task` accepts them anyway.
+
+A *notification* is a result or signal in the journal. They are delivered one at a time, in recorded order.
 """
 
 from __future__ import annotations

@@ -119,6 +119,7 @@ class InvocationLoop(CustomLoop):
     def start(self, coroutine: Coroutine[Any, Any, T], context: Context) -> asyncio.Task[T]:
         """Create the handler's main task."""
         self._main = task = DurableTask(coroutine, loop=self, name="handler", context=context)
+        # The hash is the same on replay, differs between invocations, and is never 0, which means unassigned.
         task.number = self.invocation.random_seed | 1
         self._tasks[task] = context
         return task

@@ -1,4 +1,8 @@
-"""The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited."""
+"""The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited.
+
+A *runner* executes one handler function and feeds it *notifications*, the results and signals in its journal, one at a
+time. An `Awakeable` is a future that outside code completes by its id.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@
 
 The thread and the event loop alternate: the thread owns the journal while the handler runs, and the event loop while it
 is blocked. A blocked handler occupies its thread, so it is suspended when another handler needs one.
+
+While it is blocked, the loop delivers *notifications*, the results and signals in the journal, which complete its
+futures.
 """
 
 from __future__ import annotations
@@ -106,6 +109,7 @@ class ThreadRunner:
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
         def work(job: Job) -> None:
+            # CURRENT is (invocation, is_handler, completion id of the step or 0).
             variables.run(CURRENT.set, (self._invocation, True, 0))
             variables.run(self._run, function, args, kwargs)
 

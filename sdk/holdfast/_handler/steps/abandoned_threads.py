@@ -1,6 +1,10 @@
 """Step threads that still run although nothing waits for their result.
 
 A node keeps their permits under cluster-wide limits until this process reports their end.
+
+A thread can't be stopped when its step times out or is cancelled, so it must still count against the step's concurrency
+limit; a *permit* is one place under that limit. A step is identified by its *completion id*, its number within the
+invocation.
 """
 
 from __future__ import annotations

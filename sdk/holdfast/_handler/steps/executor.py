@@ -4,6 +4,10 @@ An ``async def`` step runs as a task on the process's event loop and a ``def`` s
 own loop. The result is sent to the node, and reaches the handler only after it is recorded.
 
 A ``def`` step with a timeout, a limit or interceptors also gets a task, which waits for the thread.
+
+An *execution* is one call of a step's function; a retry is another. *Resources* are shared objects, such as a
+connection pool, that are opened on first use and passed to the function. An unnamed limit is enforced here with a
+semaphore; a named one is enforced by the nodes before the step gets here.
 """
 
 from __future__ import annotations

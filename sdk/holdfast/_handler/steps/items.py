@@ -2,6 +2,10 @@
 
 A step's items are retained until its result is recorded. An attempt that adopts a detached step can't know which of
 them the node has stored, so it retracts them all and sends them again.
+
+*Items* are values, such as a model's tokens, that clients read from the invocation's stream while it runs. A step is
+*detached* when it outlives its *attempt* (one run of the handler); the next attempt *adopts* it instead of running it
+again.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ def move_items(steps: list[Step], attempt: ActiveAttempt) -> list[Step]:
             if retained is not None:
                 if retained.size > RESENT_BYTES_MAX:
                     continue
+                # The leading None retracts the items that the node already has.
                 for value in (None, *retained.values):
                     attempt.emitter.add(step.completion_id, value)
             step.invocation.active_attempt = attempt

@@ -1,4 +1,8 @@
-"""The resources that are open in this process; see `holdfast.resources`."""
+"""The resources that are open in this process; see `holdfast.resources`.
+
+A *resource* is an object that all steps share, such as a connection pool. A step requests it with a parameter that
+defaults to ``needs(provider)``; the *provider* is the function that opens it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The description and execution state of one durable step, built from the arguments of ``ctx.run``."""
+"""The description and execution state of one durable step, built from the arguments of ``ctx.run``.
+
+An *attempt* is one run of the handler; an *execution* is one call of the step's function, which a retry repeats. A step
+is *detached* while it has outlived its attempt and waits for the next one to adopt it. Its *completion id* is the
+number under which the journal records its result. *Resources* are objects, such as a connection pool, that the process
+opens once and passes to the parameters that default to ``needs(provider)``. A *permit* is the right to run under a
+concurrency or rate limit.
+"""
 
 from __future__ import annotations
 
@@ -144,6 +151,7 @@ def new_step(
 ) -> Step:
     """Create a step, with a copy of the handler's current context variables."""
     context = copy_context()
+    # Code in the step reads CURRENT as (invocation, is_handler, completion id), to attribute its logs and items.
     context.run(CURRENT.set, (invocation, False, completion_id))
     step = Step(
         completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future,

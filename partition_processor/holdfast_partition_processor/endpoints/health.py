@@ -26,6 +26,7 @@ class EndpointHealth:
 
     def unreachable(self, why: str) -> None:
         if self.up is not False:
+            # If a session was lost just before, the outage dates from that loss.
             self.up, self.since_ms = False, self.since_ms if self.up is None and self.since_ms else _now_ms()
         self.failure = why
 

@@ -1,4 +1,9 @@
-"""Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far."""
+"""Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far.
+
+An *attempt* is one run of a handler. Open has Holdfast's own fields, and Start those of Restate's protocol. A *scope*
+is a namespace for keys; `split` separates it from the key that the handler sees. An invocation's ``flow`` has its
+limits and its scope.
+"""
 
 from __future__ import annotations
 
@@ -140,6 +145,7 @@ class Opener:
             elif self._spans is not None:
                 fields += trace_fields(untraced(row.id))
             attempt.stream.prepare(row.target.service, row.target.handler, key, protocol, fields)
+            # The protocol is 0 for Holdfast's own SDK, which also gets Open.
             if protocol:
                 return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
         opening = _open_message(row, text_id, key, state, now_ms)

@@ -6,6 +6,9 @@ A free slot goes to the waiting service that holds the fewest, so slow handlers 
 service, invocations that have already run go first. The others follow by priority and fairness key, because attempts
 whose steps wait for permits hold their slots, and the order of the limit's queue would otherwise be lost here. Within
 one priority and key, the calls of handlers and schedules go before new work from clients.
+
+An *attempt* is one run of a handler, and a *permit* is the right to run under a limit. An invocation's ``flow`` has its
+limits, expiry, priority and *fairness key*, such as a tenant's name; the keys are served round robin.
 """
 
 from __future__ import annotations

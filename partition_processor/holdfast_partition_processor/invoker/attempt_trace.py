@@ -196,6 +196,7 @@ def export_stopped(spans: Spans, stopped: InvocationStopped) -> None:
     if origin is None or not origin.sampled:
         return
     outer = _InvocationSpans(TracedInvocation(origin, invocation.id, invocation.target, invocation.created_ms))
+    # No attempt has ended yet: none has started, or the first one is current (INVOKED counts as 1).
     if invocation.attempt <= (invocation.status is Status.INVOKED):  # Otherwise its first attempt exported this.
         spans.add(outer.start(now_ns))
     spans.add(outer.end(stopped.failure, now_ns))

@@ -8,6 +8,8 @@ limit: a permit, and the position in its queue, belong to the attempt. The app t
     replays, and runs the step ◀──────── a new request: the journal so far, and a StepLimit for each granted permit
 
 A notification or a due retry continues a parked attempt too. To the log and the tables this is one ordinary attempt.
+
+An *attempt* is one run of a handler, and a *permit* is the right to run under a concurrency or rate limit.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Applies a handler's retry policy to the failure of an attempt or of a step, and counts the failure for the metrics.
 
 The calculation itself is in `attempt_failure`. This module supplies its settings, time and random jitter.
+
+An *attempt* is one run of a handler. Its ``pin`` is the deployment (app version) to which the command binds the
+invocation. A *permit* is the right to run under a concurrency or rate limit.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Time is counted in ticks, not read from a clock, so that a period in which this process did not run (paused, overloaded)
 is not held against the endpoints.
+
+An *attempt* is one run of a handler at an app, its *endpoint*. To *half-close* it is to ask it to suspend at its next
+wait. A *permit* is the right to run under a limit, for which the holder's own callee may be queued.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@
          Suspensions are trees of futures; see `machine.invocation.suspension`.
 
 An invocation stays with the version of its first attempt, because its journal is replayed to code that expects it.
+
+An *attempt* is one run of a handler, and a *deployment* is one registered version of an app.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
     else:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)
     if invocation.commands > 1:  # The journal has more than the input.
+        # Use the journal's recorded version. If none is recorded but the invocation is bound to a deployment, the
+        # journal has the default version, PROTOCOL_VERSION. If neither is recorded, keep the choice above.
         wanted = invocation.protocol or (PROTOCOL_VERSION if invocation.deployment else wanted)
     if not max(low, low_ours) <= wanted <= high:
         supported = f"deployment {deployment.id} supports protocol {low} to {high}"

@@ -1,6 +1,9 @@
 """Asks an app to report when the thread of an abandoned step has ended, so that the step's permits can be released.
 
 A thread can't be stopped, so it keeps counting under its limits; see `machine.limits.retained_permits`.
+
+A *permit* is the right to run under such a concurrency limit. A *detached step* is one that an app still runs although
+the attempt (the run of the handler) that started it was lost.
 """
 
 from __future__ import annotations

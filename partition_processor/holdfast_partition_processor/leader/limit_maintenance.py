@@ -12,6 +12,10 @@ the previous leader watched those threads are gone.
 head. If it got its permit meanwhile, it briefly holds two and returns one. A waiter that counts for a rate re-enters at
 the highest waiting priority instead, under its own fairness key, because at the head it would delay invocations that
 only resume.
+
+A *permit* is the right to run under a limit, and a *waiter* is an invocation or step that is queued for one. A limit's
+numbers are *declared* in code, and an operator's *rule* overrides them; the *catalog* of what is deployed has both. The
+waiters of one priority are served round robin by *fairness key*, such as a tenant's name.
 """
 
 from __future__ import annotations
@@ -109,6 +113,7 @@ class LimitMaintenance:
         firsts: list[tuple[int, int]] = []  # For each priority, since when its first waiter has waited.
         priority = PRIORITY_FIRST
         while found := list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), 1)):
+            # `place` is the waiter's key in the queue. Its first byte is the priority; lower numbers are served first.
             ((place, waiter),) = found
             firsts.append((waiter.since_ms, place[0]))
             priority = place[0] + 1

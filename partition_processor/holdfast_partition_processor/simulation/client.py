@@ -71,6 +71,7 @@ class Client:
         now_ms: Callable[[], int],
     ) -> None:
         target = target_of(call.key)
+        # A flow lists the limits under which a call runs.
         flow = FLOW if call.number % 4 == 3 or call.number % 8 == 6 else None
         self.id = invocation_id_of(target, call.again, colocate_with_limit(rng.randbytes(24), flow))
         self.partition = partition_of_id(self.id, partitions)
@@ -186,6 +187,7 @@ def operate(work: Operate, client: Client, cluster: Cluster) -> None:
 def edit_state(work: Edit, partitions: int, cluster: Cluster) -> None:
     """Try once to store the edit's number in the object's state, as an operator would."""
     target, value = target_of(work.key), (EDITED_KEY, str(work.number).encode())
+    # Set this one value, clear none, and leave the rest of the state in place.
     command = EditState(target.service, work.key, (value,), (), False, EDIT_REQUEST + work.number)
     _submit_once(command, partition_of_id(invocation_id_of(target, None, bytes(24)), partitions), cluster)
 

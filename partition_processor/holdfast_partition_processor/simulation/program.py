@@ -109,5 +109,6 @@ def catalog(settings: Settings) -> Catalog:
             (GREETER, ServiceType.SERVICE, HandlerType.SERVICE),
         )
     )
+    # The fields: id, address, creation time, SDK, lowest and highest protocol version, services, their revisions.
     deployment = Deployment("dp_1", ADDRESS, 0, "simulation", 6, 6, services, (1, 1))
     return Catalog.of([deployment], settings)

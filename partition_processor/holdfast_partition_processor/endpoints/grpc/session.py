@@ -1,4 +1,7 @@
-"""One session with one endpoint process: a gRPC call that all partitions share, on the node's own event loop."""
+"""One session with one endpoint process: a gRPC call that all partitions share, on the node's own event loop.
+
+An *endpoint* is an app that runs handlers. The session multiplexes a *stream* for each run of a handler (an *attempt*).
+"""
 
 from __future__ import annotations
 

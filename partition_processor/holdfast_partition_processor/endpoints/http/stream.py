@@ -11,6 +11,9 @@ Holdfast's own SDK receives HalfClose as a frame, because notifications follow i
 
 The request body is retained until the first frame of the response. A server that closes a connection reports or drops
 the requests that it did not process, and those are resent transparently on another connection.
+
+An *attempt* is one run of a handler, and the stream's *user*. A *native* endpoint is an app that uses Holdfast's SDK
+rather than one of Restate's. *Credit* is the number of bytes that flow control lets the endpoint send.
 """
 
 from __future__ import annotations

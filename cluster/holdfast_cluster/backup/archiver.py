@@ -5,6 +5,9 @@ continues after it. Nothing is added to the log, and no call waits for the store
 has not uploaded, up to a limit. If they were trimmed anyway, it records a gap and closes it with a new snapshot.
 
 Chunks and snapshots have a task each, so that a large snapshot does not increase the lag.
+
+A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly). A *chunk*
+is one stored object with consecutive entries of its log.
 """
 
 from __future__ import annotations

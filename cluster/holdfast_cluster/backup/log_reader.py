@@ -1,4 +1,9 @@
-"""Reads the archived log of one group after a snapshot, and notices where it is incomplete."""
+"""Reads the archived log of one group after a snapshot, and notices where it is incomplete.
+
+A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly). Its log is
+stored as *chunks*, objects with consecutive entries. A chunk without entries records a *gap*: they were trimmed before
+they could be uploaded.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The backup of one node: an `Archiver` for each group that the node leads."""
+"""The backup of one node: an `Archiver` for each group that the node leads.
+
+A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly). Its
+archiver uploads its entries and snapshots to the *archive*, the cluster's folder in the object store.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,9 @@ The restored node is the only member of every group, and the cluster copies the 
 each node instead would make replicas that differ whenever the nodes see different objects.
 
 Memory is bounded by a few chunks for each partition, and by the changes that are not yet written back.
+
+The *cut* is the entry of each partition's log at which the replay stops, chosen so that no partition has received a
+message that its sender has not yet sent. A *group* is the Raft group of a partition or of a public log.
 """
 
 from __future__ import annotations
@@ -125,6 +128,7 @@ class _Restore:
                 broken = [
                     log for log, replay in zip(logs, replays, strict=True) if replay.next is None and log.is_short
                 ]
+                # A log that ends too early fails the restore in `_finish`, so no older snapshot is tried.
                 if ahead := set() if broken else ahead_of_cut(replays):
                     self._take_older_snapshots(ahead)
                     continue

@@ -1,4 +1,8 @@
-"""Deletes the objects of a group that no time within the retention period needs."""
+"""Deletes the objects of a group that no time within the retention period needs.
+
+A *group* is the Raft group of a partition or a public log. Its backup consists of snapshots, whose data is stored in
+*parts*, and of *chunks* of consecutive log entries.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ def delete_expired(group: GroupArchive, horizon_ms: int) -> bool:
         group.part_keys_before(oldest.applied_index),
         map(group.chunk_key, old_chunks),
     )
+    # While there are expired snapshots, a batch holds only those.
     batch = list(islice(keys, min(count, DELETED_AT_ONCE) or DELETED_AT_ONCE))
     if batch:
         group.archive.store.delete(batch)

@@ -1,4 +1,8 @@
-"""Checks every object of an archive, including those that only a restore to an earlier time would read."""
+"""Checks every object of an archive, including those that only a restore to an earlier time would read.
+
+An *archive* is a cluster's backup. For each Raft group it has snapshots, whose data is stored in *parts*, and *chunks*
+of consecutive log entries.
+"""
 
 from __future__ import annotations
 

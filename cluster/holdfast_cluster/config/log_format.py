@@ -11,6 +11,8 @@ from holdfast_proto.text import marked_lines, one_line, printable_json
 
 FIELDS = ("partition", "term", "invocation", "trace", "who", "did")
 """Attributes passed as ``extra`` that become JSON fields. In text format the message includes them where they matter.
+
+``who`` and ``did`` are the caller and the method of an audited admin request.
 """
 
 

@@ -4,6 +4,9 @@ Every node applies the same changes in the same order, so `apply` depends on not
 valid (its node is gone, or the view has moved on) leaves the view unchanged, and its outcome reports that.
 
 Changes are encoded as JSON, so their tags and field names are part of the stored format.
+
+A *view* is one version of the metadata, and a *generation* one fixed set of the nodes that vote on it. Their leader is
+the *controller*. A *server* may run several processes, each of which is a node.
 """
 
 from collections.abc import Mapping
@@ -144,6 +147,7 @@ def decode_change(text: str) -> Change:
 
 def apply(view: ClusterView, change: Change) -> tuple[ClusterView, Outcome]:
     """Return the view after ``change``, and the outcome."""
+    # Found and Adopt are valid only before the metadata exists, and all other changes only afterwards.
     if view.founded is isinstance(change, Found | Adopt):
         return view, Outcome.REFUSED if view.founded else Outcome.WRONG_GENERATION
     match change:

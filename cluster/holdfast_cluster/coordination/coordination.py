@@ -4,7 +4,7 @@
 
     voters (up to five nodes)                   other nodes
       MemberThread ◀── links ──▶ MemberThread
-           └─▶ view ──────── Share ────────────▶ view
+           └─▶ view ──── MetadataUpdate ───────▶ view
 
 Changes are proposed to the controller, which is the leader of the voters. Each node announces itself whenever its row
 is missing or out of date, and the controller records which nodes are connected to it, directly or through another node.
@@ -193,6 +193,7 @@ class Coordination:
             return ""
         node = server_of(node)  # A server is admitted with all its processes.
         row = self.view.nodes.get(node)
+        # A node without a row must be a founder; one with a row must not have been removed.
         if node in self._founding.founders if row is None else row.state is not NodeState.REMOVED:
             return ""
         what = "is not a member of this cluster" if row is None else "was removed from this cluster"

@@ -154,6 +154,7 @@ class Guard:
             if last.index <= self._log.commit or self._log.term_at(last.index) == last.term:
                 raw |= {"prevLogIdx": self._log.last_index, "prevLogTerm": self._log.last_term}
             else:
+                # The whole snapshot is one piece, both the first and the last.
                 raw["serialized"] = (message.data, True, True)
             self._answer(sender, raw, last.index)
         else:

@@ -1,4 +1,8 @@
-"""Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters."""
+"""Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters.
+
+The *voters* are the members of the Raft group that replicates the cluster metadata, and the *controller* is their
+leader. A *server* may run several processes, each of which is a node.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +110,7 @@ def better_voters(view: ClusterView, now_ms: int) -> tuple[str, ...]:
     preferred = list(best_by_machine.values())
     able = sum(drawbacks[name] != _LOST for name in preferred)
     seats = max(able, min(VOTERS_MIN, len(preferred)))
+    # `(seats - 1) | 1` rounds down to an odd number.
     chosen = tuple(sorted(preferred[: min(VOTERS_MAX, (seats - 1) | 1)]))
     alive = sum(name in view.nodes and view.nodes[name].alive for name in chosen)
     return chosen if 2 * alive > len(chosen) else view.voters

@@ -2,7 +2,7 @@
 
 pysyncobj's own log is never synced and has no checksums. `CoordinationLog` has the same methods, hence their names. It
 uses one small file that is replaced atomically, so there is no torn tail and no partial truncation. `member` calls
-`sync` before any message that makes a promise leaves the node.
+`sync` before any vote or acknowledgement leaves the node.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class _Stored(msgspec.Struct, array_like=True):
 
 
 class CoordinationLog:
-    """Implements pysyncobj's ``CoordinationLog`` interface. Entries have consecutive indexes."""
+    """Implements pysyncobj's ``Journal`` interface. Entries have consecutive indexes."""
 
     def __init__(self, disk: Disk, directory: str, method: int) -> None:
         """``method`` is the number of pysyncobj's replicated method."""

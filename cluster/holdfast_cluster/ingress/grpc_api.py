@@ -3,6 +3,9 @@
 `InvokeStream` is for high call rates. Requests and responses travel in batches, with the responses of one loop
 iteration in one message, because a gRPC message costs a hundred times as much as a call inside it. The unary methods
 are for convenience.
+
+Invoke waits for the handler's result, Send only until the invocation is durable, and Attach for the result of an
+existing invocation. An *awakeable* is a one-time result that a handler waits for and that a client supplies by its id.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ that shows whether they came first; all other calls just wait for the result.
 A repeated idempotency key gets the result of the first call. Repeating it with a different body is a client bug that
 the result of other input would hide, so it is refused with 422. (Restate returns the first result.) The check reads the
 stored input, so it applies only while the journal is retained.
+
+A *call* waits for the handler's result, and a *send* only until the invocation is durable. A request's *question* is
+the operation that it asks of the partition's leader. An invocation's *flow* holds its limits, priority, fairness key
+and expiry. An *awakeable* is a one-time result that a handler waits for and that a client supplies by its id.
 """
 
 from __future__ import annotations
@@ -454,6 +458,7 @@ class Ingress:
 
     def finished(self, request: IngressRequest) -> None:
         """Stop tracking a settled request and record its latency."""
+        # All values are None, so this tests whether the request was outstanding.
         if self._outstanding.pop(request, self) is None:
             (request.latency or self.latency.other).observe(time.monotonic() - request.started)
 
@@ -520,6 +525,7 @@ class Ingress:
         self._check_size(size, len(entry), "the headers")
         if idempotency_key is not None:
             call = _with_key(self._catalog(), call, idempotency_key, callee.as_restate)
+        # Use the handler's precomputed flow, unless the flow depends on this call or its headers set options.
         flow = resolved.flow if resolved.flow is None else resolved.flow.fixed
         if (resolved.flow is not None and flow is None) or _CALL_HEADERS in headers:
             flow = self._flow(callee, headers, body)

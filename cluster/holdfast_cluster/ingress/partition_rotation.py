@@ -43,6 +43,7 @@ class PartitionRotation:
         router, partitions = self._router, self._router.partitions
         following = [(self._partition + step) % partitions for step in range(1, partitions + 1)]
         local = [each for each in following if router.local(each)] if self._prefers_local() else []
+        # Take the next partition that is led here, or else the next with a leader, or else simply the next.
         self._partition = (local or [each for each in following if router.is_led(each)] or following)[0]
         first = -(-(self._partition << 64) // partitions)  # rounded up, as `partition_of` rounds down
         offset = int.from_bytes(os.urandom(8), "big") % (2**64 // partitions)

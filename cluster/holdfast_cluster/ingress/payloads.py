@@ -101,6 +101,7 @@ _ZLIB_WBITS = {"gzip": 31, "x-gzip": 31, "deflate": 15}
 
 def is_plain(headers: Headers, body: bytes) -> bool:
     """Return whether the body certainly needs no conversion. This is a cheap test that nearly all requests pass."""
+    # A byte-order mark, UTF-16 and gzip all fail the test of the first two bytes.
     return not body or (0x20 <= body[0] < 0x7F and body[1:2] != b"\0" and are_plain(headers))
 
 

@@ -1,5 +1,8 @@
 """Sets up what a node of any role needs to be part of a cluster: the *fabric* (its connections to the other nodes), its
 replicated log, and the coordination that tracks the members.
+
+A *generation* distinguishes a cluster restored from a backup from its earlier self; nodes of different generations
+never connect. A cluster rebuilt after the loss of a majority is the *successor* of the old one, whose nodes must stop.
 """
 
 from __future__ import annotations

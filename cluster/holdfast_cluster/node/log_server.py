@@ -1,4 +1,7 @@
-"""A node with the role ``log``: it serves public logs, health and metrics, and has no partition processors."""
+"""A node with the role ``log``: it serves public logs, health and metrics, and has no partition processors.
+
+A *public log* is a replicated append-only log of records that clients use directly.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,9 @@ The goals, in order of priority:
 A plan changes only by steps that strictly improve one of the first three. So planning converges, a good plan is left
 alone, and the same view gives the same plan on every node. While a silent node may still return, nothing is moved for
 balance.
+
+A *server* may run several processes, each of which is a node. A *public log* is a Raft group whose log clients use
+directly; it is placed like a partition.
 """
 
 from __future__ import annotations
@@ -155,6 +158,7 @@ class _Voters:
         """Spread each partition's voters over the zones."""
         for partition, names in self.of.items():
             while crowded := [name for name in sorted(names) if self._neighbours(partition, name)]:
+                # Each possible move is (change in voters sharing its zone, load of the new node, new node, old node).
                 gain, _, to, name = min(
                     [
                         (

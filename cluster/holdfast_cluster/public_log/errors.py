@@ -1,4 +1,7 @@
-"""Converts a public log's errors to gRPC statuses, with the details that log.proto specifies."""
+"""Converts a public log's errors to gRPC statuses, with the details that log.proto specifies.
+
+A *public log* is a replicated append-only log of records that clients use directly.
+"""
 
 from __future__ import annotations
 

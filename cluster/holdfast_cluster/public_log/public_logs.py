@@ -1,4 +1,7 @@
-"""The public logs that a node hosts, each backed by one Raft group of its log node."""
+"""The public logs that a node hosts, each backed by one Raft group of its log node.
+
+A *public log* is a replicated append-only log of records that clients use directly.
+"""
 
 from __future__ import annotations
 

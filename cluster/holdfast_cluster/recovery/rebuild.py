@@ -41,8 +41,9 @@ PENDING_BYTES_MAX = 32 * 1024 * 1024
 INDEX_MARGIN = 1_000_000_000
 """The new logs start this far after the longest surviving one.
 
-Rows hold log indexes as versions and incarnations, also indexes of other partitions' lost entries. New indexes must be
-higher than all of them, or the limit rules of the lost catalog would outrank every later change.
+Rows hold log indexes as versions and as incarnations (which distinguish reuses of one id), also indexes of other
+partitions' lost entries. New indexes must be higher than all of them, or the limit rules of the lost catalog would
+outrank every later change.
 """
 
 

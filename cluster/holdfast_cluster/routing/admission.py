@@ -15,6 +15,9 @@ it in every iteration would let thousands pile up behind one slow flush. A held 
 slows a client that waits for responses without failing its requests.
 
 Admission runs at the leader because only the leader knows the backlog, and whether an invocation exists already.
+
+A service's *backlog* is its invocations that are in the log but wait for a slot to run. The *budget* is the number of
+new invocations that are admitted in one batch.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ code   meaning
 405    the method is not allowed
 409    the workflow was already invoked, or a signal was sent to an invocation that has ended
 413    the body is over the limit
+415    the body's content encoding is not supported
 422    the idempotency key was used before, with another body
 429    the service or this node is overloaded; nothing was started
 470    the invocation has no result yet

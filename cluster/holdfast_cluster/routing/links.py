@@ -50,7 +50,7 @@ class Links:
         self._receivers: dict[int, LinkReceiver] = {}
 
     def start(self, incarnation: bytes) -> None:
-        """Start opening and accepting connections. ``incarnation`` is that of the node's write-ahead log."""
+        """Start opening and accepting connections. ``incarnation`` is the random id of the node's write-ahead log."""
         self._transport.start(self, incarnation)
 
     def connect(self, node: str, address: str) -> None:
@@ -77,6 +77,7 @@ class Links:
         if node not in self.connected:
             return False  # also if the transport has connected but has not reported it yet
         message = LinkMessage(self.node, node, LINK_TERM, tuple(payloads))
+        # A parcel pairs a message with the number of its Raft group; here the channel takes that place.
         return self._transport.send(node, [Parcel(channel, message)])
 
     async def close(self) -> None:

@@ -185,6 +185,7 @@ class LocalLeader(RequestHolder):
 
     def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
         """Submit an outbox message or a producer's record. Raises LogError if it is not accepted."""
+        # A source of type bytes is an external producer; messages of other partitions are not checked.
         if type(ingest.source) is bytes and type(ingest.message) is Invoke and self._admission is not None:
             self._admission.check_backlog(self.processor, ingest.message)
         self.processor.submit(ingest, durable, failed)

@@ -7,6 +7,8 @@ A request to a partition without a leader is parked here, as is a request whose 
 next leader. Commands are idempotent, so sending one twice does no harm. If no leader appears for a long time, this node
 may be the one that is cut off, and `Request.on_leader_overdue` is called. In a single-node cluster no other node can
 lead, so requests are refused immediately.
+
+An *outbox message* is a message from one partition to another, such as a call to a key there or its result.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class Router(RequestHolder):
         self._leaders: list[Leader | None] = [None] * partitions
         self._leaderless_since = [time.monotonic()] * partitions
         self._overdue: set[int] = set()  # partitions that have had no leader for too long
-        self._parked: list[dict[Request, bool]] = [{} for _ in range(partitions)]
+        self._parked: list[dict[Request, bool]] = [{} for _ in range(partitions)]  # values: `maybe_accepted`
         self._retry_timer: asyncio.TimerHandle | None = None
         self._refresh_scheduled = False
 

@@ -6,6 +6,9 @@
 
 Messages pass through unparsed. Each direction of a tunnel has a window, so a slow worker fills neither the relaying
 node's memory nor the link that forwarded requests share.
+
+A *worker* is a process of an app that dials the cluster, and a *session* is the stream on which one node has it run
+handlers.
 """
 
 from __future__ import annotations

@@ -39,6 +39,7 @@ class SiblingStatus:
         self._process = process
 
     async def readiness(self) -> tuple[bool, dict[str, str], dict[str, str]]:
+        """Return whether all processes are ready, the server's role in each partition, and each process's state."""
         responses = await self._ask_siblings(READINESS, READINESS_SECONDS_MAX)
         ready, roles = self._node.readiness()
         states = {self._node.name: "ready" if ready else "not ready"}

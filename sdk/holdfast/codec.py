@@ -23,10 +23,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from holdfast._values.wire import format_error
+from holdfast._values.wire import CODEC_MARK, format_error
 
-MARK = b"\0hfc\x01"
-"""The prefix of every encoded payload. No JSON document starts with it."""
+MARK = CODEC_MARK
 CODED_HEADER = "x-holdfast-coded"
 """The request header that indicates that the caller can decode an encoded response."""
 
@@ -60,4 +59,7 @@ def decode(codec: Codec, data: bytes) -> bytes:
     try:
         return codec.decode(data[len(MARK) :])
     except Exception as error:
-        raise CodecFailed(f"the codec can't decode {len(data)} bytes: {format_error(error)}") from error
+        raise CodecFailed(
+            f"the codec can't decode {len(data)} bytes: {format_error(error)}; check that it has the key and format "
+            "with which they were encoded"
+        ) from error

@@ -17,6 +17,8 @@ from holdfast_proto import protocol_pb2 as pb
 T = TypeVar("T")
 Decode = Callable[[pb.Notification], T]
 
+CODEC_MARK = b"\0hfc\x01"
+"""The prefix of every payload that a codec has encoded. No JSON document starts with it."""
 EXCEPTION_KEY = "holdfast.exception"
 """The metadata entry of a step's failure that holds a declared exception. Its value is a payload."""
 _HTTP_EXCEPTION = ("starlette.exceptions", "HTTPException")
@@ -136,6 +138,11 @@ def read_value(serde: Serde[Any], data: bytes, what: str) -> Any:
     try:
         return serde.deserialize(data)
     except (ValueError, TypeError) as error:
+        if data.startswith(CODEC_MARK):
+            raise InvalidValue(
+                f"{what} was recorded with a codec, but this app has none. The invocation continues once the app has "
+                "that codec again"
+            ) from error
         raise InvalidValue(
             f"{what} is recorded, but does not fit the type that the code asks for, {type_name(serde)}: {error}. The "
             "invocation continues once the code accepts the recorded value"

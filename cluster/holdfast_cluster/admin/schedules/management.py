@@ -85,7 +85,7 @@ class ScheduleAdmin:
         )
         # An identical schedule means that this is a retry.
         if reply.outcome is Outcome.CONFLICT and self._row(spec.name).spec != spec:
-            raise Refused(f"there is a schedule {spec.name!r} already; use replace to change it")
+            raise Refused(f"schedule {spec.name!r} already exists; to change it, use replace (over REST, PUT)")
         return self.get(spec.name, DUE_TIMES_DEFAULT)
 
     def get(self, name: str, next: int) -> pb.ScheduleState:

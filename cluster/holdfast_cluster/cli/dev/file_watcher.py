@@ -36,9 +36,9 @@ async def watch(root: Path, suffixes: tuple[str, ...], changed: Callable[[list[s
     """Call ``changed`` with the names of changed files that have one of the ``suffixes``, until cancelled."""
     directories, seen = _scan(root, suffixes)
     while True:
-        # The directories being watched. The watch is restarted when a scan finds a different set.
-        watch_invocation = directories
-        async with aclosing(_scan_triggers(watch_invocation, suffixes)) as triggers:
+        # The watch is restarted when a scan finds a different set of directories.
+        watched = directories
+        async with aclosing(_scan_triggers(watched, suffixes)) as triggers:
             async for _ in triggers:
                 # The scan must not block the node, which shares this event loop.
                 directories, found = await asyncio.to_thread(_scan, root, suffixes)
@@ -46,7 +46,7 @@ async def watch(root: Path, suffixes: tuple[str, ...], changed: Callable[[list[s
                 seen = found
                 if files:
                     changed(sorted(files))
-                if directories != watch_invocation:
+                if directories != watched:
                     break
 
 

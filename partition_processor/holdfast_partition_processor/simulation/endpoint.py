@@ -70,7 +70,7 @@ class Endpoint:
 
 
 class EndpointSessions:
-    """Implements `invoker.Sessions`, for one process of one node."""
+    """Implements `invoker.host.Sessions`, for one process of one node."""
 
     def __init__(self, endpoint: Endpoint, process: Process) -> None:
         self._endpoint = endpoint

@@ -24,7 +24,7 @@ READ_RECORDS = 64
 
 
 class Workload:
-    """The clients and operators of one simulation run. Implements `client.Cluster` and `producer.Logs`."""
+    """The clients and operators of one simulation run. Implements `client.Cluster` and `ledger.Logs`."""
 
     def __init__(self, cluster: SimulatedCluster, lost_disks: LostDisks) -> None:
         self._lost_disks = lost_disks

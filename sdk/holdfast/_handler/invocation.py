@@ -89,7 +89,7 @@ class Invocation:
         """Log lines that wait to be sent to the node; None until the first one."""
         self.emitted: dict[int, EmittedItems] | None = None
         """By completion id, what its steps without a recorded result have emitted; None until one emits."""
-        # The next five come with the first frames.
+        # The next six come with the first frames.
         self.raw_id = b""
         self.random_seed = 0
         self.created_ms = 0

@@ -8,6 +8,9 @@
 
 A *segment* is one file of the write-ahead log (WAL). Besides Raft's state, the index holds ``peers``, this node's notes
 of each member's disk and acknowledgements, and ``flagged``, which means that this disk has lost acknowledged data.
+
+Before an old segment is deleted, its live entries are *moved*: copied to the current one. Each segment starts with a
+BOUNDS record of the log's extent and terms, so that recovery knows which entries to expect.
 """
 
 from __future__ import annotations
@@ -140,7 +143,7 @@ class PartitionIndex:
             self._drop(record)
 
     def append(self, term: int, index: int, segment: int, offset: int, length: int) -> bool:
-        """Add an entry after ``last``, or replace an entry and all that follow it (section 3.5).
+        """Add an entry after ``last``, or replace an entry and all that follow it (Ongaro's dissertation, section 3.5).
 
         Returns False if the entry is already trimmed.
         """

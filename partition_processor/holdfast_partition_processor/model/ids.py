@@ -7,6 +7,8 @@
 All invocations of one key of a virtual object or workflow have the same partition key, so they are in one partition.
 The unique part is normally time-ordered. For a workflow run or a call with an idempotency key it is a hash, so a
 repeated call finds the first invocation without an index.
+
+A *virtual object* is a service with state for each key; a *workflow* runs once for each key.
 """
 
 from __future__ import annotations
@@ -66,7 +68,10 @@ def limit_id(name: str) -> bytes:
 
 
 def colocate_with_limit(fresh: bytes, flow: Flow | None) -> bytes:
-    """Return ``fresh`` with the partition key of the call's widest limit, so that permit needs no message."""
+    """Return ``fresh`` with the partition key of the call's widest concurrency or rate limit.
+
+    The call then acquires that limit's permit without a message to another partition.
+    """
     if flow is None or not flow.uses:
         return fresh
     return limit_id(flow.uses[-1].name)[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
@@ -91,7 +96,8 @@ def schedule_id(name: str) -> bytes:
 def derived_fresh_id(caller: bytes, completion_id: int, incarnation: int = 0) -> bytes:
     """Return the 24 fresh bytes for a call made by ``caller``, which are the same on every replica.
 
-    ``incarnation`` is the caller's, so that a caller that reuses the id of a purged one gets different callees.
+    ``completion_id`` numbers the call within its caller. ``incarnation`` is the log index at which the caller was
+    created, so that a caller that reuses the id of a purged one gets different callees.
 
     The unique part sorts by the caller's time and then by the order of its calls. Calls are mostly processed in that
     order, so their rows are read and written next to each other.

@@ -70,6 +70,7 @@ def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | 
     if successor is None:  # That call ended while it was queued.
         sub, successor = next(iter(context.storage.scan(t.INBOX, group, sub, limit=1)))
     context.storage.delete(t.INBOX, group, sub)
+    # The last field records the count of interruptions at this handover.
     passed = Lock(successor, lock.waiting - 1, _number(sub) + 1, lock.last, lock.interruptions, lock.interruptions)
     context.storage.put(t.LOCKS, b"", group, passed)
     return successor

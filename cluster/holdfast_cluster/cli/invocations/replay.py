@@ -34,7 +34,7 @@ def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, mode: str) -> in
         recording.write_bytes(detail.SerializeToString())
         environment = {**os.environ, "HOLDFAST_REPLAY": str(recording), "HOLDFAST_REPLAY_AS": mode}
         code = subprocess.run(target.command, env=environment, check=False).returncode
-        if code == 0 and recording.exists():
+        if code == 0 and recording.exists():  # serve() deletes each recording that it reads.
             raise _not_served(app)
         return code
 
@@ -55,7 +55,7 @@ def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Ite
                     click.echo(line, err=True, nl=False)  # This is the app's own output.
         if process.returncode:
             raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying", FAILED)
-        if os.listdir(directory):
+        if os.listdir(directory):  # serve() deletes each recording that it reads.
             raise _not_served(app)
 
 

@@ -100,7 +100,10 @@ def interrupt(context: ApplyContext, group: bytes, *, including_holder: bool = F
 
 
 def accepts_speculation(context: ApplyContext, group: bytes, invocation_id: bytes, interruptions: int) -> bool:
-    """Return whether a command of a speculative attempt counts. Once one is ignored, so are all its later ones."""
+    """Return whether the invocation acquired the lock at this count of interruptions, so that its command counts.
+
+    If it does not hold the lock, record an interruption, so that all its later speculative commands are ignored too.
+    """
     lock = context.storage.get(t.LOCKS, b"", group)
     if lock is None:
         return False

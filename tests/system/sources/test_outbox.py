@@ -93,7 +93,7 @@ def test_committed_rows_arrive_once_and_in_order_when_processes_are_killed(url: 
         for reader in readers:
             reader.start()
         eventually(
-            lambda: "reading " in "".join(each.log.read_text() for each in readers), "the tables are there", SECONDS_MAX
+            lambda: " is read" in "".join(each.log.read_text() for each in readers), "the tables are there", SECONDS_MAX
         )
         with closing(connect(url)) as db:
             outbox.send_by_name(db, "line", "apend", 0, key="key-0")  # This misspelt row must not block the others.
@@ -129,7 +129,7 @@ def test_reading_resumes_after_the_database_restarts(running: Site) -> None:
         reader = outbox_process(running, url)
         try:
             reader.start()
-            eventually(lambda: "reading " in reader.log.read_text(), "the tables are there", SECONDS_MAX)
+            eventually(lambda: " is read" in reader.log.read_text(), "the tables are there", SECONDS_MAX)
             for first in range(0, 3 * ROWS, ROWS):
                 with closing(connect(url)) as db:
                     for each in range(first, first + ROWS):

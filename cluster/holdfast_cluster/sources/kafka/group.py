@@ -317,7 +317,7 @@ class GroupMember:
         if start.lost:
             logger.error("%s: up to %d records were deleted before they were read", label, start.lost)
         if start.warning or start.lost or not start.sequence:
-            logger.info("%s: reading from offset %d", label, start.offset)
+            logger.info("%s is read from offset %d", label, start.offset)
 
     # ------------------------------------------------------------ fetching
 

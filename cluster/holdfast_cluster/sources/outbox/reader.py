@@ -220,7 +220,7 @@ class OutboxReader:
         delivery.add(unfinished.rows, sent_before=True)
         delivery = await self._step(delivery)
         self._progress.blocker.clear()
-        logger.info("reading %s", self._name)
+        logger.info("%s is read", self._name)
         while True:
             delivery = await self._step(delivery)
 

@@ -1,4 +1,4 @@
-"""Fixtures for browser tests: a node that runs the sample shop, and the system's Chromium."""
+"""Fixtures for browser tests: a node and a cluster that run the sample shop, and the system's Chromium."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from examples.demo.cluster import serving
 from tests.cluster.real_node import RealNode, start_node
-from tests.waiting import eventually
-
-HOSTILE = "<img src=x onerror=hacked=1>"
-"""An injection attempt that the fixtures put into every field that accepts a string."""
+from tests.ui.hostile import HOSTILE
+from tests.waiting import SECONDS_MAX, eventually
 
 
 def chromium() -> str | None:
@@ -42,7 +41,7 @@ def page(browser: Any) -> Iterator[Any]:
     """A browser page. The test fails if the page raises an error or executes injected markup."""
     context = browser.new_context(viewport={"width": 1440, "height": 900})
     opened = context.new_page()
-    opened.set_default_timeout(15_000)
+    opened.set_default_timeout(1000 * SECONDS_MAX)
     errors: list[str] = []
     opened.on("pageerror", lambda error: errors.append(str(error)))
     opened.on(
@@ -66,6 +65,27 @@ def shop() -> Iterator[RealNode]:
         finally:
             app.stop()
             node.process.stop()
+
+
+@pytest.fixture(scope="session")
+def nodes() -> Iterator[list[RealNode]]:
+    """Three nodes with a continuous backup, on which the shop is registered but has not been called.
+
+    Tests share them, so each uses its own names and leaves the nodes running."""
+    with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
+        directory = Path(name)
+        settings = ("node.partitions=3", "log.public_logs=0", f"backup.url=file://{directory}/backup")
+        with serving("tests.ui.shop", directory, settings=settings) as (cluster, _):
+            yield [
+                RealNode(directory, process, port, port + 1, port + 2)
+                for process, port in zip(cluster.nodes, cluster.ports, strict=True)
+            ]
+
+
+@pytest.fixture
+def node(nodes: list[RealNode]) -> RealNode:
+    """One of the three `nodes`. It leads only some partitions, so it forwards the other requests."""
+    return nodes[-1]
 
 
 def populate_shop(node: RealNode, hostile: str = HOSTILE) -> str:
@@ -100,3 +120,28 @@ def send(node: RealNode, target: str, body: object = None) -> str:
 
 def open_page(page: Any, node: RealNode, path: str = "") -> None:
     page.goto(f"http://127.0.0.1:{node.admin}/ui/{path}")
+
+
+def wait_for_text(page: Any, text: str, seconds: float = SECONDS_MAX) -> None:
+    """Wait until a page or an element contains ``text``, even if it is truncated or collapsed."""
+    page.get_by_text(text).first.wait_for(state="attached", timeout=1000 * seconds)
+
+
+def press(within: Any, label: str) -> None:
+    """Click a button of a page or an element, as soon as it is enabled."""
+    within.get_by_role("button", name=label, exact=True).click()
+
+
+def open_dialog(within: Any, label: str, **fields: str | bool) -> Any:
+    """Click the button that opens a dialog, fill in its fields by name, and return the dialog."""
+    press(within, label)
+    dialog = getattr(within, "page", within).locator("dialog")
+    for name, value in fields.items():
+        control = dialog.locator(f"[name={name}]")
+        if isinstance(value, bool):
+            control.set_checked(value)
+        elif control.evaluate("control => control.tagName") == "SELECT":
+            control.select_option(value)
+        else:
+            control.fill(value)
+    return dialog

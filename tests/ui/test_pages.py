@@ -14,15 +14,11 @@ from uuid import uuid4
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
-from tests.ui.conftest import HOSTILE, open_page, send
+from tests.ui.conftest import open_page, send, wait_for_text
+from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
 STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "ui" / "static"
-
-
-def wait_for_text(page: Any, text: str, seconds: float = 15) -> None:
-    """Wait until the page contains ``text``, even if it is truncated or collapsed."""
-    page.get_by_text(text).first.wait_for(state="attached", timeout=1000 * seconds)
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,8 @@ async function request(method, path, body, seconds = 20) {
 	return { document, text, id: response.headers.get("x-restate-id"), missing: response.headers.get("x-holdfast-missing-partitions") };
 }
 
-const rest = async (method, path, body, seconds) => (await request(method, `api/${path}`, JSON.stringify(body), seconds)).document;
+/** Sends a request to a REST route, and resolves to the JSON of the response. Throws ApiError. */
+export const rest = async (method, path, body, seconds) => (await request(method, `api/${path}`, JSON.stringify(body), seconds)).document;
 const part = encodeURIComponent;
 export const quote = text => `'${String(text).replaceAll("'", "''")}'`;
 export const list = texts => `(${texts.map(quote).join(", ")})`;

@@ -56,7 +56,7 @@ export function target(row) {
 export const toObject = (service, key, scope) => `objects/${url(service)}/${url(scope ? `\x1f${scope}\x1f${key}` : key)}`;
 
 export function copy(given, label) {
-	const text = command(given);
+	const text = withAddress(given);
 	const button = h("button.copy", { title: "Copy", key: `copy ${text}` }, h("code", label ?? text), icon("copy"));
 	button.onclick = async () => {
 		await navigator.clipboard?.writeText(text).catch(() => {});
@@ -66,13 +66,13 @@ export function copy(given, label) {
 }
 
 /** Adds --address to a command if this node does not listen on the command line's default address. */
-const command = text => (permits.address && /^holdfast (?!dev|token)/.test(text) ? `${text} --address ${permits.address}` : text);
+export const withAddress = text => (permits.address && /^holdfast (?!dev|token)/.test(text) ? `${text} --address ${permits.address}` : text);
 
 /** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s". */
 export function richText(text, links = true) {
 	return text.split(/(`[^`]+`|\w*(?:inv|sign)_\w+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
 		if (n % 2 === 0) return piece;
-		if (piece[0] === "`") return h("code", command(piece.slice(1, -1)));
+		if (piece[0] === "`") return h("code", withAddress(piece.slice(1, -1)));
 		if (piece.endsWith("UTC")) return until(piece.replace(/^\D+/, "").replace(" UTC", "Z").replace(" ", "T"));
 		const cut = `…${piece.slice(-8)}`;
 		return links && piece.startsWith("inv_") ? toInvocation(piece, cut) : h("code", { title: piece }, cut);
@@ -188,6 +188,8 @@ export const ACTIONS = {
 
 /** The permissions of the current token. A node without tokens allows everything. */
 export const permits = {};
+/** Returns whether the token has `permission`: call, read, operate or administer. */
+export const may = permission => !permits.known || !!permits[permission];
 const NEEDS = { operate: "operator", administer: "admin", call: "ingress or operator" };
 /** Returns the properties that disable a button if the token lacks `permission`. */
 export const needs = permission => (permits.known && !permits[permission] ? { disabled: true, title: `Requires the role ${NEEDS[permission]}` } : {});

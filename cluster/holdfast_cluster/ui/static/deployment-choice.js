@@ -1,0 +1,32 @@
+// The choice of the deployment on which invocations resume or restart. The latest is suggested if it differs.
+import * as api from "./api.js";
+
+const describe = deployment => `${deployment.address} (${deployment.id})`;
+
+/**
+ * Resolves to a field "deployment" for `formDialog`, whose value is keep, latest or an id, or to null if there is no choice.
+ *
+ * `rows` have the columns target_service_name and pinned_deployment_id; one row for each combination is enough. The
+ * field's `superseded` lists the rows that are not on the latest deployment of their service.
+ */
+export async function deploymentField(rows) {
+	const deployments = await api.deployments();
+	const services = [...new Set(rows.map(row => row.target_service_name))];
+	const offers = (deployment, service) => deployment.services.find(one => one.name === service);
+	const latestOf = service => deployments.find(deployment => offers(deployment, service)?.latest);
+	const superseded = rows.filter(row => {
+		const latest = latestOf(row.target_service_name);
+		return row.pinned_deployment_id && latest && latest.id !== row.pinned_deployment_id;
+	});
+	const only = ids => (new Set(ids).size === 1 ? deployments.find(deployment => deployment.id === ids[0]) : null);
+	const current = only(rows.map(row => row.pinned_deployment_id)),
+		latest = only(services.map(service => latestOf(service)?.id));
+	const others = deployments.filter(one => one !== current && one !== latest && services.every(service => offers(one, service)));
+	if (!superseded.length && !others.length) return null;
+	const options = [
+		["latest", latest ? `Latest: ${describe(latest)}` : "The latest of each service"],
+		superseded.length > 0 && ["keep", current ? `Same as before: ${describe(current)}` : "The same as before"],
+		...others.reverse().map(one => [one.id, `Earlier: ${describe(one)}`])
+	];
+	return { name: "deployment", label: "Deployment", type: "select", options: options.filter(Boolean), superseded };
+}

@@ -1,0 +1,199 @@
+// The dialog through which an operator changes something: fields, a preview, the request, and its result.
+//
+//     fields ──▶ preview ──▶ submit ──▶ result
+//        ▲──────────┴──────────┘  An error is shown in the dialog, which retains the input. An edit discards the preview.
+import { h, patch } from "./dom.js";
+import { ApiError } from "./api.js";
+import { icon, may, richText, withAddress } from "./parts.js";
+
+/** An error in what the user has entered. Throw it from `preview` or `submit` before any request is sent. */
+export class InputError extends Error {}
+
+/** Renders a button, or nothing if the token lacks `permission`. A label that opens a dialog ends in "…". */
+export const actionButton = (permission, label, onclick, props = {}) => may(permission) && h("button", { key: label, onclick, ...props }, label);
+
+/** Renders the [name, value] rows of a preview or result, skipping falsy rows. */
+export const previewList = rows =>
+	h(
+		"ul.preview",
+		rows.map(row => row && h("li", h("span", row[0]), h("b", row.slice(1))))
+	);
+
+export const warning = (...text) => h("p.note", icon("warning"), h("span", ...text));
+
+/** Quotes a word for a POSIX shell, if that is necessary. */
+const shellWord = word => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/** Joins the arguments of a command, skipping falsy ones. An argument may be a list, such as `force && ["--force"]`. */
+export const commandLine = (...words) => ["holdfast", ...words.flat().filter(Boolean).map(String).map(shellWord)].join(" ");
+
+/** Returns `text` if it is JSON, unparsed so that large numbers keep their digits. Throws InputError. */
+export function checkedJson(label, text) {
+	try {
+		JSON.parse(text);
+	} catch (error) {
+		throw new InputError(`${label} is not valid JSON (a string needs quotes): ${error.message}`);
+	}
+	return text;
+}
+
+/** Parses lines of NAME=VALUE into an object. Throws InputError. */
+export function namedValues(label, text) {
+	const found = new Map();
+	for (const [index, line] of text.split("\n").entries()) {
+		if (!line.trim()) continue;
+		const [, name, value] = /^\s*([^=\s][^=]*?)\s*=(.*)$/.exec(line) ?? [];
+		if (!name) throw new InputError(`${label}: line ${index + 1} is not NAME=VALUE`);
+		if (found.has(name)) throw new InputError(`${label}: ${name} is given twice`);
+		found.set(name, value.trim());
+	}
+	return Object.fromEntries(found);
+}
+
+/** Describes why a changing request failed. Without a definite refusal, the change may have been made. */
+export function failureText(error) {
+	const isUncertain = error instanceof ApiError && (error.status === 0 || (error.status >= 500 && error.status !== 501));
+	return isUncertain ? `The outcome is unknown, so check before you try again: ${error.message}` : error.message;
+}
+
+const CHOICES = ["select", "checkbox"];
+
+function control({ name, label, type = "text", options, hint, required, placeholder, readonly }, value, set) {
+	if (type === "checkbox") {
+		const box = h("input", { type, name, checked: !!value, onchange: event => set(event.target.checked) });
+		return h("label.check", { key: name }, box, h("span", label, hint && h("small", ` ${hint}`)));
+	}
+	const typed = { name, value, required, placeholder, readonly, spellcheck: "false", autocomplete: "off", oninput: event => set(event.target.value) };
+	const input =
+		type === "select"
+			? h(
+					"select",
+					{ name, value, onchange: event => set(event.target.value) },
+					options.map(([option, text]) => h("option", { value: option }, text))
+				)
+			: type === "lines"
+				? h("textarea.code", { ...typed, rows: 3 })
+				: h("input", { ...typed, type: "text" });
+	return h("label.field", { key: name }, h("span", label, hint && h("small", ` ${hint}`)), input);
+}
+
+/**
+ * Shows a modal form. Resolves to what `submit` returned (true if nothing), or to null if nothing was submitted.
+ *
+ * title, explanation   What the action does.
+ * fields               A list, or a function from the values to a list, of { name, label, type, value, hint, required,
+ *                      placeholder, readonly, options }. The type is text, lines, checkbox, or select with [value, text]
+ *                      options. Falsy entries are skipped. Values are strings, and booleans for checkboxes.
+ * preview(values)      Optional and async. Renders what would happen, or throws to forbid the action. It runs by itself
+ *                      if no field takes text, and otherwise from a button. Only previewed values can be submitted.
+ * confirm, danger      The label of the submit button, or a function from the values to it, and whether it is red.
+ * submit(values)       Async. Sends the request.
+ * result(answer)       Optional. Renders what happened, and keeps the dialog open to show it. It is called with a second
+ *                      argument, `update(content)`, that replaces the content and returns false once the dialog is closed.
+ * command(values)      Optional. Returns the equivalent `commandLine`.
+ */
+export function formDialog({ title, explanation, fields = [], preview, confirm, danger, submit, result, command }) {
+	const values = {};
+	let previewed = null, // The content of the preview, while it matches the values.
+		outcome = null, // The content of the result.
+		answer = null,
+		error = "",
+		busy = false,
+		isSubmitting = false,
+		edits = 0;
+
+	function currentFields() {
+		const all = (typeof fields === "function" ? fields(values) : fields).filter(Boolean);
+		for (const field of all) values[field.name] ??= field.value ?? (field.type === "checkbox" ? false : (field.options?.[0][0] ?? ""));
+		return all;
+	}
+	const previewsByItself = () => preview && currentFields().every(field => CHOICES.includes(field.type));
+	const needsPreview = () => preview && !previewed;
+
+	function edit(name, value) {
+		values[name] = value;
+		[previewed, error, busy] = [null, "", false];
+		edits++;
+		previewsByItself() ? runPreview() : redraw();
+	}
+
+	async function runPreview() {
+		const startedAt = edits;
+		[busy, error] = [true, ""];
+		redraw();
+		try {
+			const content = await preview({ ...values });
+			if (startedAt === edits) previewed = [content];
+		} catch (failure) {
+			if (startedAt === edits) error = failure.message;
+		}
+		if (startedAt === edits) busy = false;
+		redraw();
+	}
+
+	async function runSubmit() {
+		[isSubmitting, error] = [true, ""];
+		redraw();
+		try {
+			answer = (await submit({ ...values })) ?? true;
+		} catch (failure) {
+			error = failureText(failure);
+		}
+		isSubmitting = false;
+		if (error) return redraw();
+		if (!result) return box.close();
+		outcome = [result(answer, content => ((outcome = [content]), redraw(), box.open))];
+		redraw();
+		box.querySelector("footer button").focus();
+	}
+
+	function onsubmit(event) {
+		event.preventDefault();
+		if (busy || isSubmitting || outcome) return;
+		needsPreview() ? runPreview() : runSubmit();
+	}
+
+	function form() {
+		const controls = currentFields().map(field => control(field, values[field.name], value => edit(field.name, value)));
+		const label = typeof confirm === "function" ? confirm(values) : confirm;
+		const asksForPreview = needsPreview() && (!previewsByItself() || error);
+		return [
+			explanation && h("p", { key: "explanation" }, explanation),
+			controls.length > 0 && h("fieldset.controls", { key: "controls", inert: isSubmitting }, controls),
+			h("div", { key: "preview", role: "status", label: "Preview" }, previewed, busy && h("p.quiet", "Checking…")),
+			error && h("p.note.bad", { key: "error", role: "alert" }, icon("warning"), h("span", richText(error, false))),
+			command && !needsPreview() && h("p.quiet", { key: "command" }, "Equivalent command: ", h("code", withAddress(command(values)))),
+			h(
+				"footer",
+				{ key: "footer" },
+				h("button", { disabled: isSubmitting, onclick: () => box.close() }, "Not now"),
+				// The button is never disabled, because it would lose the keyboard's focus.
+				h(
+					"button",
+					{ type: "submit", class: asksForPreview ? null : danger ? "danger" : "primary", "aria-disabled": String(busy || isSubmitting) },
+					asksForPreview ? "Preview" : label
+				)
+			)
+		];
+	}
+
+	const finished = () => [
+		h("div", { key: "result", role: "status", label: "Result" }, outcome),
+		h("footer", { key: "close" }, h("button.primary", { onclick: () => box.close() }, "Close"))
+	];
+	const draw = () => h("dialog.dialog", { label: title }, h("form", { onsubmit }, h("h2", title), outcome ? finished() : form()));
+	const redraw = () => patch(box, draw());
+	const box = draw();
+
+	return new Promise(resolve => {
+		box.onclose = () => {
+			if (isSubmitting) return box.showModal(); // The answer must be seen, even after Escape.
+			box.remove();
+			resolve(answer);
+		};
+		box.addEventListener("click", event => event.target.closest("a") && box.close());
+		document.body.append(box);
+		box.showModal();
+		if (previewsByItself()) runPreview();
+	});
+}

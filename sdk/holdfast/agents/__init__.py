@@ -1,0 +1,34 @@
+"""Durable AI agents: the options, stream items and approvals that are the same for every framework.
+
+Each framework has a module in this package, whose function ``durable`` takes an existing agent and `AgentOptions`::
+
+    from holdfast.agents.pydantic_ai import durable
+
+    assistant = durable(agent, tool_timeout="1m")
+
+    @travel.handler
+    async def ask(ctx: Context, question: str) -> str:
+        return (await assistant.run(question)).output
+
+In a handler, each model call and each tool call of the agent is a step. Anywhere else the agent runs as it did before.
+"""
+
+from holdfast.agents._items import AgentItem, ApprovalDecided, ApprovalPending, Text, ToolEnded, ToolStarted
+from holdfast.agents._options import AgentOptions, ToolOptions
+from holdfast.agents._turn import ApprovalRequest, Approver, Decision, TurnResult, TurnRunner
+
+__all__ = [
+    "AgentItem",
+    "AgentOptions",
+    "ApprovalDecided",
+    "ApprovalPending",
+    "ApprovalRequest",
+    "Approver",
+    "Decision",
+    "Text",
+    "ToolEnded",
+    "ToolOptions",
+    "ToolStarted",
+    "TurnResult",
+    "TurnRunner",
+]

@@ -1,0 +1,96 @@
+"""The options of ``durable``, which are the same in every adapter, and their validation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, TypedDict, cast
+
+from holdfast import DefinitionError, Limit, RetryPolicy
+from holdfast.agents._items import ApprovalPending
+from holdfast.retry_policy import Duration, to_ms
+
+
+class ToolOptions(TypedDict, total=False):
+    """The options of one tool's steps. They have the same meaning as for `Context.step`."""
+
+    retry: RetryPolicy | None
+    timeout: Duration | None
+    limit: Limit | str | None
+
+
+class AgentOptions(TypedDict, total=False):
+    """The options of an adapter's ``durable``."""
+
+    model_retry: RetryPolicy | None
+    """The retry policy of model calls. Default: the handler's policy, which pauses the invocation in the end."""
+    model_timeout: Duration | None
+    """The time limit for each execution of a model call."""
+    model_limit: Limit | str | None
+    """A limit on the concurrency or the rate of model calls."""
+    tool_retry: RetryPolicy | None
+    """The retry policy of tool calls. Default: the handler's policy."""
+    tool_timeout: Duration | None
+    """The time limit for each execution of a tool call."""
+    tools: Mapping[str, ToolOptions]
+    """Options for single tools, by name. They take precedence over ``tool_retry`` and ``tool_timeout``."""
+    on_approval: Callable[[ApprovalPending], object] | None
+    """A function that announces a pending approval, for example by mail. It runs as a step."""
+    approval_timeout: Duration | None
+    """The time after which a pending approval counts as refused. Default: no limit."""
+    stream: bool
+    """Whether to request answers as streams, and to emit their text and the tool calls. Default: True."""
+
+
+def check_options(options: AgentOptions) -> None:
+    """Raise DefinitionError for an unknown or invalid option, so that it fails where the agent is defined."""
+    _check(options, AgentOptions.__annotations__, "durable")
+    tools: Any = options.get("tools", {})
+    if not isinstance(tools, Mapping):
+        raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {tools!r}")
+    for name, each in cast("Mapping[Any, Any]", tools).items():
+        if not (isinstance(name, str) and isinstance(each, Mapping)):
+            raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {name!r}: {each!r}")
+        _check(cast("Mapping[str, Any]", each), ToolOptions.__annotations__, f"tool {name!r}")
+
+
+def check_tool_names(options: AgentOptions, known: Collection[str]) -> None:
+    """Raise DefinitionError if ``tools`` names a tool that the agent lacks. ``known`` must hold all of its tools."""
+    if unknown := sorted(set(options.get("tools", {})).difference(known)):
+        raise DefinitionError(
+            f"tools has options for {', '.join(map(repr, unknown))}, but the agent's tools are {sorted(known)}"
+        )
+
+
+def tool_options(options: AgentOptions, tool: str) -> ToolOptions:
+    """Return the options of a tool's steps."""
+    defaults = ToolOptions(retry=options.get("tool_retry"), timeout=options.get("tool_timeout"))
+    return defaults | options.get("tools", {}).get(tool, {})
+
+
+def _check(options: Mapping[str, Any], known: Collection[str], owner: str) -> None:
+    for name, value in options.items():
+        if name not in known:
+            raise DefinitionError(f"{owner} has no option {name!r}; its options are {', '.join(known)}")
+        if value is not None and (expected := _expected(name, value)):
+            raise DefinitionError(f"the option {name} of {owner} must be {expected}, got {value!r}")
+
+
+def _expected(name: str, value: Any) -> str:
+    """Describe the valid values of an option if ``value`` is not one of them. Return "" if it is."""
+    match name.rpartition("_")[2]:
+        case "retry" if not isinstance(value, RetryPolicy):
+            return "a RetryPolicy"
+        case "limit" if not isinstance(value, Limit | str):
+            return "a Limit or the name of one"
+        case "approval" if not callable(value):
+            return "a function"
+        case "stream" if not isinstance(value, bool):
+            return "True or False"
+        case "timeout":
+            try:
+                to_ms(value)
+            except (TypeError, ValueError):
+                return "a duration, such as 30 or '5m'"
+            return ""
+        case _:
+            return ""

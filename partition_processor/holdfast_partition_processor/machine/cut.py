@@ -103,7 +103,8 @@ def ahead_of_cut(replays: Sequence[Replay]) -> set[int]:
 def _unmet_dependency(replays: Sequence[Replay], replay: Replay, batch: c.Batch) -> int | None:
     """Return a partition that has not yet applied something on which ``batch`` depends, or None."""
     registered = {""}
-    for command in batch.commands:
+    for logged in batch.commands:
+        command = logged.action if isinstance(logged, c.RunJobItem) else logged
         if isinstance(command, _PINNING):
             if command.deployment in registered or replay.partition == CATALOG_PARTITION:
                 continue

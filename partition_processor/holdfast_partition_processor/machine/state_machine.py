@@ -17,6 +17,7 @@ from typing import Any, get_args
 
 from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.legacy.columnar_commands import expand
+from holdfast_partition_processor.machine.audit import apply_record_audit
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.delivery import apply_ingest, apply_outbox_shipped
 from holdfast_partition_processor.machine.deployments import (
@@ -41,6 +42,13 @@ from holdfast_partition_processor.machine.invocation.operations import (
 )
 from holdfast_partition_processor.machine.invocation.restart import apply_restart
 from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_notify
+from holdfast_partition_processor.machine.jobs import (
+    apply_add_job_items,
+    apply_advance_job_part,
+    apply_delete_job,
+    apply_put_job,
+    apply_run_job_item,
+)
 from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
 from holdfast_partition_processor.machine.limits.permits import (
     apply_change_limit,
@@ -64,6 +72,8 @@ from holdfast_partition_processor.machine.schedules import (
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
+from holdfast_partition_processor.model.audit import RecordAudit
+from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.tables import Storage
 
 
@@ -147,5 +157,11 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.RetainPermit: apply_retain_permit,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
+    PutJob: apply_put_job,
+    AddJobItems: apply_add_job_items,
+    AdvanceJobPart: apply_advance_job_part,
+    c.RunJobItem: apply_run_job_item,
+    DeleteJob: apply_delete_job,
+    RecordAudit: apply_record_audit,
 }
 assert set(_APPLY) | set(get_args(c.Many)) == set(get_args(c.Command)), "each command is applied"

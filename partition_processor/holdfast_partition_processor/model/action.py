@@ -160,6 +160,8 @@ class Outcome(Enum):
 
     DONE means that the command took full effect. APPENDED means that it was recorded and takes effect later, as when a
     running handler is cancelled. GONE means that the journal that the command needs has been purged.
+
+    The values are stored in the items of jobs.
     """
 
     ACCEPTED = "accepted"

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.audit import RecordAudit
+from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
@@ -34,6 +36,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     ),
     3: (
         c.UpdateLimitRules, c.WithdrawAttempt, c.FindQueuedCall, c.QueuedCallFound, c.RetainPermit, c.ReleasePermits,
+        PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
         c.SetPartitionPaused,
     ),
 }  # fmt: skip

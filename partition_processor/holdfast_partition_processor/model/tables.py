@@ -38,6 +38,12 @@ LIMIT_FAIR_SHARES   limit id                 priority, hash of fairness key  Fai
 LIMIT_RULE_BOOK     b""                      one fixed name                  LimitRules that this partition applies
 STEP_DECLARATIONS   b""                      limit id                        StepDeclaration
 RETAINED_PERMITS    b""                      invocation id, step u32         names of limits, for each thread
+JOBS                b""                      job id                          Job
+JOB_IDS             b""                      job id                          invocation ids, while it is selecting
+JOB_PARTS           b""                      job id                          JobPart
+JOB_ITEMS           job id                   sortable invocation id          JobItem
+AUDIT               b""                      number u64                      AuditRecord
+AUDIT_INDEX         kind                     record's id or number           empty; see `machine.audit`
 ==================  =======================  ==============================  =======================================
 
 ``object`` is a length-prefixed service name followed by the key; ``attribute`` is a length-prefixed name followed by
@@ -54,6 +60,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
+from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.command import Deployment, Failure, HandlerOptions, Message, ResponseSink
 from holdfast_partition_processor.model.flow import (
     FairShare,
@@ -64,6 +71,7 @@ from holdfast_partition_processor.model.flow import (
     Waiter,
 )
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.job import Job, JobItem, JobPart
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.stream import EmittedItems
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
@@ -182,12 +190,19 @@ LIMIT_FAIR_SHARES: Table[FairShare] = Table("limit_turns", FairShare)
 LIMIT_RULE_BOOK: Table[LimitRules] = Table("limit_rule_book", LimitRules)
 STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDeclaration)
 RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table("retained_permits", tuple[tuple[str, ...], ...])
+JOBS: Table[Job] = Table("jobs", Job)
+JOB_IDS: Table[bytes] = Table("job_ids", bytes)
+JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart)
+JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem)
+AUDIT: Table[AuditRecord] = Table("audit", AuditRecord)
+AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes)
 
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,
     OUTBOX, DEDUP, DEPLOYMENTS, OVERRIDES, META, LARGE_READS, SCHEDULES, LOGS, ATTRIBUTES,
     STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
+    JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)

@@ -33,8 +33,10 @@ from holdfast_partition_processor.model.action import (
     ScheduleChanged,
     StallChanged,
 )
+from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
+from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
@@ -375,6 +377,29 @@ def _put_document(world: World, words: list[str]) -> c.PutDocument:
     return c.PutDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
 
 
+def _put_job(world: World, words: list[str]) -> c.PutJob:
+    """``put-job name version state a b``, where a and b are the invocations that it names."""
+    name, version, state, *named = words
+    job = Job(name, b"", b"", "ada", None, 0, (), int(version), JobState[state.upper()])
+    return c.PutJob(job, b"".join(map(world.id_of, named)), 1)
+
+
+def _run_job_item(world: World, words: list[str]) -> c.RunJobItem:
+    """``run-job-item name cutoff kill a``"""
+    name, cutoff, verb, *rest = words
+    return c.RunJobItem(name, world.id_of(rest[0]), int(cutoff), _VERBS[verb](world, rest), request=1)
+
+
+def _audit(world: World, words: list[str]) -> c.RecordAudit:
+    """``audit id:time:outcome ... retention=5 max=2``"""
+    given, options = options_of(words)
+    records = [
+        AuditRecord(name.encode().ljust(16, b"."), int(at), "ada", "n1", "Kill", "", AuditOutcome[outcome.upper()])
+        for name, at, outcome in (each.split(":") for each in given)
+    ]
+    return c.RecordAudit(tuple(records), int(options["retention"]), int(options["max"]), 1)
+
+
 _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "invoke": World.invoke,
     "invoke-many": World.invoke_many,
@@ -417,6 +442,12 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "queued-found": lambda world, words: c.QueuedCallFound(*world.attempt(words[0])[:2]),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
+    "put-job": _put_job,
+    "add-job-items": lambda world, words: c.AddJobItems(words[0], tuple(map(world.id_of, words[1:])), 1),
+    "advance-job": lambda _, words: c.AdvanceJobPart(words[0], PartStage[words[1].upper()], 1),
+    "run-job-item": _run_job_item,
+    "delete-job": lambda _, words: c.DeleteJob(words[0], 1),
+    "audit": _audit,
     "pause-partition": lambda _, words: c.SetPartitionPaused(True, 1),
     "resume-partition": lambda _, words: c.SetPartitionPaused(False, 1),
     "shipped": lambda world, words: c.OutboxShipped(int(words[0]), int(words[1])),

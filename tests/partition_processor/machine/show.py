@@ -149,6 +149,12 @@ class Formatter:
                 return f"{self._name(group)} {self._name(sub)}"
             case "limit_turns":
                 return f"{self._name(group)} {sub[0]}.{sub[1:3].hex()}"
+            case "job_items":
+                return f"{group.decode()} {self._name(t.from_sortable_id(sub))}"
+            case "audit":
+                return str(int.from_bytes(sub, "big"))
+            case "audit_index":
+                return f"{group.decode()} {int.from_bytes(sub, 'big') if len(sub) == 8 else sub.decode()}"
             case "dedup":
                 return str(int.from_bytes(sub, "big"))
             case _:

@@ -9,8 +9,10 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
+from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
@@ -28,6 +30,10 @@ sinks = st.builds(c.ResponseSink, ids, numbers, st.sampled_from([0x800D, 0x8012]
 resolved = st.none() | st.builds(c.ResolvedCall, targets, numbers, numbers)
 
 small = st.integers(0, 5)
+jobs = st.builds(Job, texts, bodies, bodies, texts, st.none(), numbers, st.just(()), small, st.sampled_from(JobState))
+job_actions = st.none() | st.builds(c.Kill, ids) | st.builds(c.Cancel, ids) | st.builds(c.RestartInvocation, ids, ids)
+record_ids = st.sampled_from([b"", b"a" * 16, b"b" * 16])
+audit_records = st.builds(AuditRecord, record_ids, numbers, texts, texts, texts, texts, st.sampled_from(AuditOutcome))
 names = st.sampled_from([encode_invocation_id(raw) for raw in IDS] + ["", "inv_1x"])
 messages = st.one_of(
     st.builds(lambda n: (MessageType.RUN, pb.RunCommandMessage(result_completion_id=n)), small),
@@ -190,6 +196,12 @@ commands = st.one_of(
     st.builds(c.WithdrawAttempt, ids, small, small),
     st.builds(c.ReleasePermits, ids, numbers),
     st.builds(c.SetPartitionPaused, st.booleans(), small),
+    st.builds(c.PutJob, jobs, bodies, small),
+    st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small),
+    st.builds(c.AdvanceJobPart, texts, st.sampled_from(PartStage), small),
+    st.builds(c.RunJobItem, texts, ids, numbers, job_actions, texts, small),
+    st.builds(c.DeleteJob, texts, small),
+    st.builds(c.RecordAudit, st.lists(audit_records, max_size=3).map(tuple), numbers, numbers, small),
 )
 common_targets = st.builds(c.Target, st.just("s"), st.just("h"), st.just("k"), st.sampled_from(c.HandlerType))
 retentions = st.sampled_from([0, 0, 10, -5, 2**64 - 1])

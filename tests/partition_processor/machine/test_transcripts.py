@@ -71,6 +71,12 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.RetainPermit: "retain-permit ",
         c.ReleasePermits: "release-permits ",
         c.SetPartitionPaused: "pause-partition",
+        c.PutJob: "put-job ",
+        c.AddJobItems: "add-job-items ",
+        c.AdvanceJobPart: "advance-job ",
+        c.RunJobItem: "run-job-item ",
+        c.DeleteJob: "delete-job ",
+        c.RecordAudit: "audit ",
     }
     assert set(verbs) == set(c.Command.__args__)
     lines = [line for path in TRANSCRIPTS for line in path.read_text().splitlines()]

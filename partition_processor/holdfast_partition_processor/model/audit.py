@@ -1,0 +1,44 @@
+"""The row and the command of the audit log, which records the changes that operators request."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+RECORD_ID_BYTES = 16
+REFUSALS_MAX = 10_000
+"""Records of refused requests that are kept. They have their own limit, so that they can't displace other records."""
+
+LAST_RECORD = b"audit last"
+"""The key in META of the newest record's number."""
+
+
+class AuditOutcome(IntEnum):
+    """The numbers are stored, and are those of ``AuditRecord.Outcome`` in admin.proto."""
+
+    DONE = 1
+    REFUSED = 2
+    UNKNOWN = 3
+    """The request timed out, was interrupted or hit a bug, and may have taken effect."""
+
+
+class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
+    id: bytes  # Random bytes, by which a record that is sent again is recognized.
+    at_ms: int
+    caller: str  # The name of the token.
+    node: str  # The node that received the request.
+    operation: str
+    target: str  # The request's names and numbers, without values.
+    outcome: AuditOutcome
+    detail: str = ""  # The error's message, or the id of what the operation created.
+    service: str = ""  # The service that the request concerns, if it is known to be a single one.
+
+
+class RecordAudit(msgspec.Struct, frozen=True, array_like=True, tag=75):
+    """Append records to the audit log, and delete some of those that are too old or too many."""
+
+    records: tuple[AuditRecord, ...]
+    retention_ms: int
+    records_max: int  # Not counting refusals.
+    request: int = 0

@@ -53,7 +53,8 @@ def test_the_cookie_grants_the_permissions_of_its_token_only_below_ui(
     assert http_request(node.admin, "GET", "/ui/api/services")[0] == 401
     assert http_request(node.admin, "POST", "/ui/session", b"hf_no_aaaaaaaaaaaaaaaaaaaaaaaaaa")[0] == 401
     cookie = http_request(node.admin, "POST", "/ui/session", tokens["read-only"].encode())[2]
-    assert {"HttpOnly", "SameSite=Strict", "Path=/ui"} <= {part.strip() for part in cookie.split(";")}
+    assert {"HttpOnly", "SameSite=Strict"} <= {part.strip() for part in cookie.split(";")}
+    assert "Path" not in cookie, "the browser's default is the pages' directory, wherever a proxy serves them"
     sent = {"cookie": cookie.partition(";")[0]}
     assert http_request(node.admin, "GET", "/ui/api/services", **sent)[0] == 200
     assert http_request(node.admin, "GET", "/services", **sent)[0] == 401, "only below /ui"

@@ -13,12 +13,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from holdfast_cluster.security.caller import ANONYMOUS
 from holdfast_cluster.security.tokens import TOKEN
 
 logger = logging.getLogger(__name__)
 
-ANONYMOUS = "anonymous"
-"""The caller's name on a node that requires no tokens."""
 VALUE_CHARACTERS_MAX = 200
 ITEMS_MAX = 1_000
 """Items shown of a list or map. All ids of a valid SteerInvocations request fit."""

@@ -19,6 +19,7 @@ from typing import Literal, NotRequired, Protocol, TypedDict
 
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
+from holdfast_cluster.security.guards import http_caller
 from holdfast_cluster.security.security import Security
 from holdfast_proto.version import VERSION
 
@@ -27,6 +28,8 @@ logger = logging.getLogger(__name__)
 LIMITS = HttpLimits(connections_max=256, configurable=False)
 PROBES = (b"/health", b"/ready")
 """The paths that a supervisor or load balancer may request without a token."""
+_FOR_ANY_TOKEN = (*PROBES, b"/version")
+"""The paths that reveal nothing about services, so that a token that is limited to some may request them."""
 _PREFIX = re.compile(rb"^/v[2-5](?=/)")
 
 
@@ -111,6 +114,8 @@ class AdminHttp:
                 responder.refuse(404, f"there is no route {path.decode('latin-1')[:200]}; /openapi lists the routes")
         elif request.method not in (b"GET", b"HEAD"):
             responder.refuse(405, f"method {request.method.decode('latin-1')} is not allowed here, use GET")
+        elif path not in _FOR_ANY_TOKEN and (caller := http_caller(request)).services is not None:
+            responder.refuse(403, caller.needs_all_services(path.decode()))
         else:
             handler(responder)
 

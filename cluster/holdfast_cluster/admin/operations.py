@@ -4,6 +4,7 @@
 
     rpc in admin.proto + @operation(...) on its implementation ──▶ Operation
         ├─ the gRPC handler, and the permission that the guard requires for it
+        ├─ what a token that is limited to services may do with it
         ├─ the audit entry
         ├─ forwarding to the leader of the partition that the request concerns
         └─ the permission of each REST route that uses it; optionally the whole route, with its OpenAPI schemas
@@ -13,6 +14,7 @@ The implementations are the methods of `AdminServicer`. CONTRIBUTING.md has the 
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -21,6 +23,7 @@ from typing import Any, Concatenate, Generic, Protocol, TypeVar
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from holdfast_cluster.admin.access.restrictions import Restriction
 from holdfast_cluster.security.permissions import Permission, check_complete
 from holdfast_proto import admin_pb2 as pb
 
@@ -39,8 +42,7 @@ class Audit(Enum):
     REQUEST = auto()
     """One entry for each request. This is the default for every permission except READ."""
     PER_ITEM = auto()
-    """The implementation takes the caller's name as a third argument, and records each item that it processes. A
-    request that fails as a whole still gets one entry."""
+    """The implementation records each item that it processes. A request that fails as a whole still gets one entry."""
     NONE = auto()
     """No entry: the operation only reads, or a program repeats it every few seconds."""
 
@@ -53,7 +55,10 @@ class Operation(Generic[RequestT, ResponseT]):
     request_type: type[RequestT]
     response_type: type[ResponseT]
     implementation: Callable[..., Awaitable[ResponseT]]
+    takes_caller: bool
+    """Whether the implementation has a third parameter, ``caller``."""
     permission: Permission
+    restriction: Restriction | None
     audit: Audit
     leader_of: PartitionOf | None
     idempotent: bool
@@ -70,6 +75,7 @@ class _Decorator(Protocol):
 def operation(
     permission: Permission,
     *,
+    restriction: Restriction | None = None,
     leader_of: PartitionOf | None = None,
     idempotent: bool = True,
     local_fallback: bool = False,
@@ -80,6 +86,8 @@ def operation(
 
     Args:
         permission: What the caller's token must permit, over gRPC and REST alike.
+        restriction: Confines the operation to the services of a token that is limited to some. Without it, such tokens
+            are refused.
         leader_of: Selects the partition on whose leader the method runs. Without it, the method runs on the node that
             received the request.
         idempotent: Whether the request may be sent to the next leader if the first one is lost after accepting it.
@@ -92,14 +100,17 @@ def operation(
         name = implementation.__name__
         assert name in SERVICE.methods_by_name, f"admin.proto has no rpc {name}; run `make proto` after adding it"
         assert permission is not Permission.READ or idempotent, f"{name} changes something, so READ is not enough"
-        assert audit is not Audit.PER_ITEM or leader_of is None, "the caller's name is not forwarded to the leader"
+        takes_caller = "caller" in inspect.signature(implementation).parameters
+        assert not takes_caller or leader_of is None, "the caller is not forwarded to the leader"
         method = SERVICE.methods_by_name[name]
         return Operation(
             name=name,
             request_type=GetMessageClass(method.input_type),
             response_type=GetMessageClass(method.output_type),
             implementation=implementation,
+            takes_caller=takes_caller,
             permission=permission,
+            restriction=restriction,
             audit=audit or (Audit.NONE if permission is Permission.READ else Audit.REQUEST),
             leader_of=leader_of,
             idempotent=idempotent,

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_cluster.admin import audit
+from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.findings import trouble_findings, unresponsive_findings
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
@@ -73,8 +74,10 @@ from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
+from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
+from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
@@ -362,13 +365,15 @@ class AdminServicer:
         return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
 
     @operation(OPERATE, audit=Audit.PER_ITEM)
-    async def SteerInvocations(self, request: pb.SteerInvocationsRequest, caller: str) -> pb.SteerInvocationsResponse:
+    async def SteerInvocations(
+        self, request: pb.SteerInvocationsRequest, caller: Caller
+    ) -> pb.SteerInvocationsResponse:
         return await steer_many(
             request,
             lambda method, one: self.execute(OPERATIONS[method], one, caller),
             lambda each: self._node.router.partition_of(_decode_id(each)),
             self._steer_batch,
-            partial(audit.record, caller),
+            partial(audit.record, caller.name),
         )
 
     async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
@@ -564,25 +569,45 @@ class AdminServicer:
 
     # ------------------------------------------------------------ running operations
 
-    async def execute(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: str) -> ResponseT:
+    async def execute(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
         if operation.audit is Audit.NONE:
-            return await self._run(operation, request)
+            return await self._run_as(operation, request, caller)
         try:
-            if operation.audit is Audit.PER_ITEM:
-                return await operation.implementation(self, request, caller)
-            response = await self._run(operation, request)
+            response = await self._run_as(operation, request, caller)
         except AdminError as error:
-            audit.record(caller, operation.name, request, error.message)
+            audit.record(caller.name, operation.name, request, error.message)
             raise
         except BaseException:
-            audit.record_interrupted(caller, operation.name, request)
+            audit.record_interrupted(caller.name, operation.name, request)
             raise
-        audit.record(caller, operation.name, request)
+        if operation.audit is not Audit.PER_ITEM:
+            audit.record(caller.name, operation.name, request)
         return response
 
-    async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
+        """Run an operation within the restrictions of the caller's token.
+
+        They are applied on this node, because a leader may run a release that does not know them.
+        """
+        if not caller.payloads:
+            raise Forbidden(caller.needs_payloads(operation.name))
+        if caller.services is None:
+            return await self._run(operation, request, caller)
+        if operation.restriction is None:
+            raise Forbidden(caller.needs_all_services(operation.name))
+        call = RestrictedCall(
+            caller,
+            run=lambda message: self._run(operation, message, caller),
+            look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
+        )
+        response: ResponseT = await operation.restriction(call, request)
+        return response
+
+    async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation on this node, or on the leader of the partition that it concerns."""
+        if operation.takes_caller:
+            return await operation.implementation(self, request, caller)
         router = self._node.router
         # The partition is determined on a single node too, because that validates the request.
         partition = None if operation.leader_of is None else operation.leader_of(self, request)
@@ -625,9 +650,8 @@ class AdminServicer:
     async def _serve_grpc(
         self, operation: Operation[RequestT, ResponseT], request: RequestT, context: grpc.aio.ServicerContext[Any, Any]
     ) -> ResponseT:
-        token = next((value for name, value in context.invocation_metadata() or () if name == "authorization"), None)
         try:
-            return await self.execute(operation, request, audit.caller_name(token))
+            return await self.execute(operation, request, grpc_caller())
         except AdminError as error:
             await context.abort(error.status, error.message)
         except Exception:

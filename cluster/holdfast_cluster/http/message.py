@@ -117,6 +117,8 @@ class Request(msgspec.Struct):
     body: bytes
     head: Head | None = None
     """The cached head, shared by all requests that start with the same bytes."""
+    caller: object = None
+    """The sender, if the listener's guard has checked a token."""
 
 
 JSON_TYPE = b"content-type: application/json\r\n"
@@ -134,10 +136,12 @@ _PHRASES = {status.value: status.phrase for status in HTTPStatus} | {STATUS_NOT_
 
 def is_cross_origin(request: Request) -> bool:
     """Return whether a web page of another origin sent the request. Programs send none of these headers."""
-    if request.headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site"):
-        return True
-    origin = request.headers.get(b"origin")
-    return origin is not None and origin.partition(b"://")[2] != request.headers.get(b"host")
+    headers = request.headers
+    site = headers.get(b"sec-fetch-site")  # Browsers send it to HTTPS and to localhost, and pages can't forge it.
+    if site in (b"cross-site", b"same-site", b"same-origin"):
+        return site != b"same-origin"
+    origin = headers.get(b"origin")
+    return origin is not None and origin.partition(b"://")[2] != headers.get(b"host")
 
 
 def status_line(status: int) -> bytes:

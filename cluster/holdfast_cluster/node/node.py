@@ -194,8 +194,9 @@ class Node:
         logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
         services = ingress_service(self.grpc_ingress), admin_service(administration), logs
         self.grpc = GrpcServer(*services, workers_service(self._workers), tokens=tokens, shared=layout is not None)
-        rest = Rest(administration, self.queries, named=tokens is not None)
-        serve_admin = guard_http(AdminHttp(self, rest, self._siblings), tokens, rest.permission, *PROBES)
+        rest = Rest(administration, self.queries)
+        admin_http = AdminHttp(self, rest, self._siblings)
+        serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
         secure = self.security.clients is not None
         pages = Pages(serve_admin, serve_calls, tokens, secure=secure, grpc_port=lambda: self.grpc.port)
         self.admin = HttpServer("admin", pages, ADMIN_LIMITS)

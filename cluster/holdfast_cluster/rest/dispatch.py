@@ -16,14 +16,13 @@ from typing import Any
 
 import grpc
 
-from holdfast_cluster.admin.audit import ANONYMOUS
 from holdfast_cluster.admin.servicer import OPERATIONS, AdminServicer
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_cross_origin
 from holdfast_cluster.rest import deployments, insight, invocations, kafka, limits, openapi, schedules, services
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
-from holdfast_cluster.routing.admin_error import AdminError
-from holdfast_cluster.security.guards import TOKEN_NAME_HEADER
+from holdfast_cluster.routing.admin_error import AdminError, Forbidden
+from holdfast_cluster.security.guards import http_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.sql.query import Queries
 
@@ -32,6 +31,7 @@ logger = logging.getLogger(__name__)
 _RESTATE_CODE = re.compile(r"\[((?:META|RT)\d{4})\]")
 _HTTP_STATUSES = {
     grpc.StatusCode.INVALID_ARGUMENT: 400,
+    grpc.StatusCode.PERMISSION_DENIED: 403,
     grpc.StatusCode.NOT_FOUND: 404,
     grpc.StatusCode.FAILED_PRECONDITION: 409,
     grpc.StatusCode.RESOURCE_EXHAUSTED: 429,
@@ -53,7 +53,7 @@ def _all_routes() -> Routes:
 ROUTES = _all_routes()
 
 
-@ROUTES.add("GET", "/openapi")
+@ROUTES.add("GET", "/openapi", checks_caller=True)
 async def get_openapi(request: RestRequest) -> Reply[dict[str, Any]]:
     """Return the OpenAPI document of the admin API."""
     return Reply(await asyncio.to_thread(_encoded_openapi, request.version or VERSION_MAX))
@@ -67,9 +67,7 @@ def _encoded_openapi(version: int) -> bytes:
 class Rest:
     """Serves the REST routes on the admin listener."""
 
-    def __init__(self, admin: AdminServicer, queries: Queries, *, named: bool) -> None:
-        """``named`` is true if tokens are required, so that the guard has put the caller's name into each request."""
-        self._named = named
+    def __init__(self, admin: AdminServicer, queries: Queries) -> None:
         self._admin = admin
         self._queries = queries
         self._tasks: set[asyncio.Task[None]] = set()
@@ -93,7 +91,6 @@ class Rest:
         if method != "GET" and is_cross_origin(request):
             responder.respond(403, JSON_TYPE, _error("cross-origin requests are not allowed to change anything"))
             return True
-        caller = request.headers.pop(TOKEN_NAME_HEADER, b"").decode("latin-1") if self._named else ""
         matched = RestRequest(
             route=route,
             admin=self._admin,
@@ -103,7 +100,7 @@ class Rest:
             headers=request.headers,
             body=request.body,
             version=version,
-            caller=caller or ANONYMOUS,
+            caller=http_caller(request),
         )
         task = asyncio.get_running_loop().create_task(_respond(matched, responder, path))
         self._tasks.add(task)
@@ -119,6 +116,7 @@ def _cancel(task: asyncio.Task[None]) -> None:
 
 async def _respond(request: RestRequest, responder: Responder, path: str) -> None:
     try:
+        _check_restrictions(request)
         reply = await request.route.serve(request)
         content = reply.content
     except AdminError as error:
@@ -130,6 +128,17 @@ async def _respond(request: RestRequest, responder: Responder, path: str) -> Non
     else:
         headers = {"content-type": "application/json", **reply.headers} if reply.body is not None else reply.headers
         responder.respond(reply.status, _header_lines(headers.items()), content)
+
+
+def _check_restrictions(request: RestRequest) -> None:
+    """Raise Forbidden for a restricted caller if neither the route nor its operations apply the restrictions."""
+    route, caller = request.route, request.caller
+    if route.checks_caller:
+        return
+    if caller.services is not None and not (route.operations and all(each.restriction for each in route.operations)):
+        raise Forbidden(caller.needs_all_services(f"{route.method} {route.path}"))
+    if not caller.payloads:
+        raise Forbidden(caller.needs_payloads(f"{route.method} {route.path}"))
 
 
 def _error(message: str) -> bytes:

@@ -34,6 +34,7 @@ from holdfast_cluster.admin.invocations.filter import InvalidFilter, single_valu
 from holdfast_cluster.admin.operations import Audit, Operation, RequestT, ResponseT
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.routing.admin_error import InvalidRequest, WrongShape
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission, strictest
 from holdfast_cluster.sql.query import Queries
 
@@ -120,6 +121,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """The statuses of a successful response."""
     other_media_type: str | None = None
     """A format that the response may have instead of JSON."""
+    checks_caller: bool = False
+    """Whether a route without operations applies the restrictions of the caller's token itself."""
     serve: Callable[[RestRequest], Awaitable[Reply[Any]]]
 
 
@@ -136,8 +139,7 @@ class RestRequest(msgspec.Struct, kw_only=True):
     body: bytes
     version: int
     """The version of Restate's API in the path's prefix; 0 if there is no prefix."""
-    caller: str
-    """The caller's name for the audit log."""
+    caller: Caller
 
     async def execute(self, operation: Operation[RequestT, ResponseT], message: RequestT) -> ResponseT:
         """Run one of the route's operations. Raises AdminError."""
@@ -203,6 +205,7 @@ class Routes:
         extra_query: Sequence[QueryParameter] = (),
         redacted: bool = False,
         other_media_type: str | None = None,
+        checks_caller: bool = False,
     ) -> Callable[[RouteFunction], RouteFunction]:
         """Declare the decorated function as a route. Its docstring describes the route in the OpenAPI document.
 
@@ -214,6 +217,8 @@ class Routes:
                 an ignored filter would widen the selection.
             extra_query: Query parameters that the function parses itself.
             redacted: The function removes the secrets from what it reads, so READ is enough.
+            checks_caller: The function runs no operation, and shows only what `RestRequest.caller` may see. Without
+                this, such a route refuses tokens that are limited to services or see no payloads.
         """
         if method == "GET":
             assert all(each.audit is Audit.NONE for each in operations), f"GET {path} must not change anything"
@@ -249,6 +254,7 @@ class Routes:
                 response_type=get_args(hints["return"])[0],
                 statuses=statuses,
                 other_media_type=other_media_type,
+                checks_caller=checks_caller,
                 serve=serve,
             )
             self.append(route)

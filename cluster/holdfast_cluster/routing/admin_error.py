@@ -36,6 +36,12 @@ class WrongShape(InvalidRequest):
     http_status = 422
 
 
+class Forbidden(AdminError):
+    """The caller's token is limited to other services, or may not see payloads."""
+
+    status = grpc.StatusCode.PERMISSION_DENIED
+
+
 class NotFound(AdminError):
     status = grpc.StatusCode.NOT_FOUND
 

@@ -1,9 +1,14 @@
-"""Checks the tokens of HTTP and gRPC requests. If no tokens are configured, no guard is installed."""
+"""Checks the tokens of HTTP and gRPC requests. If no tokens are configured, no guard is installed.
+
+A guard checks the permission of the token's role. It refuses a token that is limited to services, unless the handler
+has declared that it checks the services itself; such a handler gets the `Caller` from `http_caller` or `grpc_caller`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import grpc
@@ -11,24 +16,32 @@ import grpc.aio
 
 from holdfast_cluster.http.message import Refused, Request, Responder, Screening
 from holdfast_cluster.http.server_state import Handler
+from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.tokens import TOKEN, Refusal, Tokens
+from holdfast_cluster.security.tokens import Refusal, Tokens
 
-TOKEN_NAME_HEADER = b"x-holdfast-who"
-"""The header in which the guard passes the token's name to a handler whose permissions depend on the request."""
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
 
 Needed = Permission | Callable[[Request], Permission]
 
 
-def guard_http(handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes) -> Handler:
+def guard_http(
+    handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes, checks_services: bool = False
+) -> Handler:
     """Wrap a handler with the token check. ``open_targets`` need no token, nor do browsers' OPTIONS requests."""
-    return handler if tokens is None else _HttpGuard(handler, tokens, needed, open_targets)
+    return handler if tokens is None else _HttpGuard(handler, tokens, needed, open_targets, checks_services)
+
+
+def http_caller(request: Request) -> Caller:
+    return request.caller if isinstance(request.caller, Caller) else ANYONE
 
 
 class _HttpGuard(Screening):
-    def __init__(self, handler: Handler, tokens: Tokens, needed: Needed, open_targets: tuple[bytes, ...]) -> None:
+    def __init__(
+        self, handler: Handler, tokens: Tokens, needed: Needed, open_targets: tuple[bytes, ...], checks_services: bool
+    ) -> None:
+        self._checks_services = checks_services
         self._handler = handler
         self._tokens = tokens
         self._needed = needed
@@ -54,13 +67,13 @@ class _HttpGuard(Screening):
         raw = request.headers.pop(b"authorization", None)
         given = None if raw is None else raw.decode("latin-1")
         permission = needed if isinstance(needed, Permission) else needed(request)
-        refusal = tokens.refusal(given, permission)
-        if refusal is not None:
-            raise Refused(*refusal.value)
-        if callable(needed) and given is not None and (named := TOKEN.search(given)):
-            request.headers[TOKEN_NAME_HEADER] = named[1].encode()
-        if request.head is not None:  # A cached head includes the token, which may later expire or be revoked.
-            request.head.is_allowed = lambda: tokens.peek_refusal(given, permission) is None
+        caller = request.caller = tokens.admit(given, permission)
+        if isinstance(caller, Refusal):
+            raise Refused(*caller.value)
+        if caller.services is not None and not self._checks_services:
+            raise Refused(403, caller.needs_all_services("this route"))
+        if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
+            request.head.is_allowed = lambda: tokens.peek(given, permission) is caller
         return True
 
 
@@ -83,13 +96,23 @@ METHOD_KINDS: dict[tuple[bool, bool], Callable[..., Any]] = {
 
 _HEALTH_PREFIX = "/grpc.health.v1.Health/"
 _REFLECTION_PREFIX = "/grpc.reflection."
+_CALLER = ContextVar("caller", default=ANYONE)
+"""gRPC runs the interceptors and the handler of a call in one context of their own."""
+
+
+def grpc_caller() -> Caller:
+    """Return the sender of the gRPC call whose handler is running."""
+    return _CALLER.get()
 
 
 class GrpcGuard(grpc.aio.ServerInterceptor):
     """Checks the token of each gRPC call. A streaming call is checked once, when it starts."""
 
-    def __init__(self, tokens: Tokens, permissions: Mapping[str, Permission]) -> None:
-        """``permissions`` is keyed by a method's path, ``/package.Service/Method``."""
+    def __init__(
+        self, tokens: Tokens, permissions: Mapping[str, Permission], checks_services: Collection[str] = ()
+    ) -> None:
+        """Both ``permissions`` and ``checks_services`` name a method by its path, ``/package.Service/Method``."""
+        self._checks_services = checks_services
         self._tokens = tokens
         self._permissions = permissions
 
@@ -110,14 +133,20 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in details.invocation_metadata):
             needed = Permission.OPERATE
         given = next((value for name, value in details.invocation_metadata if name == "authorization"), None)
-        refusal = self._tokens.refusal(given if isinstance(given, str) else None, needed)
-        if refusal is None:
+        caller = self._tokens.admit(given if isinstance(given, str) else None, needed)
+        if isinstance(caller, Refusal):
+            status, message = _STATUS[caller], caller.value[1]
+        elif caller.services is None or needed is Permission.DESCRIBE or details.method in self._checks_services:
+            _CALLER.set(caller)
             return handler
+        else:
+            status = grpc.StatusCode.PERMISSION_DENIED
+            message = caller.needs_all_services(details.method.rpartition(".")[2])
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:
                 await asyncio.sleep(STREAM_REFUSAL_SECONDS)
-            await context.abort(_STATUS[refusal], refusal.value[1])
+            await context.abort(status, message)
 
         # Always a streaming handler, because gRPC receives the whole message before it calls a unary one.
         return METHOD_KINDS[True, handler.response_streaming](refuse)

@@ -17,7 +17,7 @@ class Permission(Enum):
     CALL = auto()
     """Call services, complete awakeables, send signals, read and append to public logs."""
     READ = auto()
-    """View everything: services, invocations with their input, state, metrics."""
+    """View services, invocations and metrics; for most roles also inputs, results and state."""
     OPERATE = auto()
     """Control invocations, register, move and remove deployments, take snapshots, trim logs."""
     DESCRIBE = auto()
@@ -35,10 +35,12 @@ ROLES: dict[str, frozenset[Permission]] = {
     ),
     "ingress": frozenset({Permission.CALL, Permission.DESCRIBE}),
     "read-only": frozenset({Permission.READ, Permission.DESCRIBE}),
+    "status-only": frozenset({Permission.READ, Permission.DESCRIBE}),
     "worker": frozenset({Permission.SERVE}),
 }
-SERVICE_LIMITED_ROLES = frozenset({"worker"})
-"""The roles whose tokens name their services. A role may be added once all its operations check that list."""
+ROLES_THAT_NAME_SERVICES = frozenset({"worker"})
+"""The roles whose tokens must list their services. For the other roles, the list is optional."""
+ROLES_WITHOUT_PAYLOADS = frozenset({"status-only"})
 
 INGRESS_PERMISSIONS: Mapping[str, Permission] = {
     "Invoke": Permission.CALL,

@@ -29,7 +29,8 @@ from secrets import token_urlsafe
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_cluster.security.permissions import ROLES, SERVICE_LIMITED_ROLES, Permission
+from holdfast_cluster.security.caller import Caller, matches
+from holdfast_cluster.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES, ROLES_WITHOUT_PAYLOADS, Permission
 from holdfast_proto.text import Unreadable, read
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
@@ -51,17 +52,20 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
 
     def covers(self, service: str) -> bool:
-        return self.services is None or any(
-            service.startswith(pattern[:-1]) if pattern.endswith("*") else service == pattern
-            for pattern in self.services
-        )
+        return self.services is None or matches(self.services, service)
+
+    def caller(self, name: str) -> Caller:
+        services = None if self.services is None or "*" in self.services else self.services
+        return Caller(name, services, payloads=self.role not in ROLES_WITHOUT_PAYLOADS)
+
+    @property
+    def has_expired(self) -> bool:
+        return self.expires is not None and self.expires <= datetime.now(UTC)
 
 
 def check_services(role: str, services: Sequence[str] | None) -> None:
     """Raise BadEntry unless a token of this role can have this list of services."""
-    if role not in SERVICE_LIMITED_ROLES and services is not None:
-        raise BadEntry(f"the role {role} can't be limited to services")
-    if role in SERVICE_LIMITED_ROLES and not services:
+    if not services and (role in ROLES_THAT_NAME_SERVICES or services is not None):
         raise BadEntry(f"the role {role} needs at least one service, or * for all")
     for pattern in services or ():
         if not SERVICE_PATTERN.fullmatch(pattern):
@@ -87,12 +91,13 @@ def digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def find(entries: Mapping[str, Entry], authorization: str) -> Entry | None:
-    """Return the entry of the token in an Authorization header, or None if the token is unknown."""
+def find(entries: Mapping[str, Entry], authorization: str) -> tuple[str, Entry] | None:
+    """Return the name and the entry of the token in an Authorization header, or None if the token is unknown."""
     scheme, _, token = authorization.partition(" ")
     match = TOKEN.fullmatch(token.strip()) if scheme.lower() == "bearer" else None
-    entry = entries.get(match[1]) if match is not None else None
-    return entry if entry is not None and compare_digest(digest(token.strip()), entry.sha256) else None
+    if match is None or (entry := entries.get(match[1])) is None:
+        return None
+    return (match[1], entry) if compare_digest(digest(token.strip()), entry.sha256) else None
 
 
 # ---------------------------------------------------------------- the file
@@ -128,38 +133,41 @@ class Tokens:
         self.refused = Counter[Refusal]()
         self._path = path
         self._stamp = self._stat()
-        self._entries = self._read()
+        self._load()
         self._problem = ""
         self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
         self._next_log = 0.0
         self._unlogged = 0
 
-    def role(self, authorization: str) -> str | None:
-        """Return the role of a token, or None if it is unknown."""
-        entry = find(self._current(), authorization)
-        return None if entry is None else entry.role
+    def find(self, authorization: str) -> tuple[str, Entry] | None:
+        """Return the name and the entry of a token, which may have expired, or None if it is unknown."""
+        return find(self._current(), authorization)
+
+    def entry(self, name: str) -> Entry | None:
+        return self._current().get(name)
 
     def excluded_services(self, authorization: str, services: Iterable[str]) -> list[str]:
         """Return those of ``services`` that a token does not cover; all of them if it is unknown."""
-        entry = find(self._current(), authorization)
-        return [service for service in services if entry is None or not entry.covers(service)]
+        found = self.find(authorization)
+        return [service for service in services if found is None or not found[1].covers(service)]
 
-    def refusal(self, authorization: str | None, needed: Permission) -> Refusal | None:
-        """Return why a request is refused, or None if it is allowed. A refusal is counted and logged."""
-        refusal = self.peek_refusal(authorization, needed)
-        if refusal is not None:
-            self.refused[refusal] += 1
-            self._log_refusal(refusal, authorization)
-        return refusal
+    def admit(self, authorization: str | None, needed: Permission) -> Caller | Refusal:
+        """Return the sender of a request, or why the request is refused. A refusal is counted and logged."""
+        verdict = self.peek(authorization, needed)
+        if isinstance(verdict, Refusal):
+            self.refused[verdict] += 1
+            self._log_refusal(verdict, authorization)
+        return verdict
 
-    def peek_refusal(self, authorization: str | None, needed: Permission) -> Refusal | None:
-        """Return the same as `refusal`, without counting or logging it."""
-        entry = find(self._current(), authorization) if authorization else None
-        if entry is None:
+    def peek(self, authorization: str | None, needed: Permission) -> Caller | Refusal:
+        """Return the same as `admit`, without counting or logging a refusal."""
+        found = find(self._current(), authorization) if authorization else None
+        if found is None:
             return Refusal.UNKNOWN
-        if entry.expires is not None and entry.expires <= datetime.now(UTC):
+        name, entry = found
+        if entry.has_expired:
             return Refusal.EXPIRED
-        return None if needed in ROLES[entry.role] else Refusal.FORBIDDEN
+        return self._callers[name] if needed in ROLES[entry.role] else Refusal.FORBIDDEN
 
     def _log_refusal(self, refusal: Refusal, authorization: str | None) -> None:
         """Log a refusal, at a limited rate. Only the token's name is logged."""
@@ -184,7 +192,8 @@ class Tokens:
         try:
             stamp = self._stat()
             if stamp != self._stamp:
-                self._entries, self._stamp = self._read(), stamp
+                self._load()
+                self._stamp = stamp
                 logger.info("%d tokens were read again from %s", len(self._entries), self._path)
             self._problem = ""
         except TokensError as error:
@@ -214,8 +223,9 @@ class Tokens:
             raise TokensError(f"security.tokens: {self._path}: {what}; chmod o-w {self._path}")
         return status.st_ino, status.st_mtime_ns, status.st_size
 
-    def _read(self) -> dict[str, Entry]:
-        return read_entries(self._path)
+    def _load(self) -> None:
+        self._entries = read_entries(self._path)
+        self._callers = {name: entry.caller(name) for name, entry in self._entries.items()}
 
 
 def read_entries(path: str) -> dict[str, Entry]:

@@ -27,7 +27,7 @@ from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.tokens import Tokens
+from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_cluster.workers.relay import Relay, Tunnel
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
@@ -219,7 +219,7 @@ class WorkersServicer:
         """Return why the token may not serve ``services``, or None if it may."""
         if self._tokens is None:
             return None
-        if (refusal := self._tokens.peek_refusal(authorization, Permission.SERVE)) is not None:
+        if isinstance(refusal := self._tokens.peek(authorization, Permission.SERVE), Refusal):
             return str(refusal.value[1])
         if excluded := self._tokens.excluded_services(authorization or "", services):
             name = audit.caller_name(authorization)

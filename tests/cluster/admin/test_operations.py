@@ -16,6 +16,7 @@ from holdfast_cluster.rest import openapi
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import RestRequest, Routes, split_target
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
@@ -52,10 +53,10 @@ def audited(caplog):
 async def test_changes_and_refusals_are_audited_and_reads_are_not(node, audited):
     node.deploy("dp_1", service("greeter"))
     admin, invocation_id = Admin(node), encode_invocation_id(node.invoke(1))
-    await admin.execute(Admin.GetInvocation, pb.GetInvocationRequest(id=invocation_id), "ada")
-    await admin.execute(Admin.KillInvocation, pb.InvocationRequest(id=invocation_id), "ada")
+    await admin.execute(Admin.GetInvocation, pb.GetInvocationRequest(id=invocation_id), Caller("ada"))
+    await admin.execute(Admin.KillInvocation, pb.InvocationRequest(id=invocation_id), Caller("ada"))
     with pytest.raises(NotFound):
-        await admin.execute(Admin.RemoveDeployment, pb.RemoveDeploymentRequest(id="dp_2"), "bob")
+        await admin.execute(Admin.RemoveDeployment, pb.RemoveDeploymentRequest(id="dp_2"), Caller("bob"))
     killed, refused = audited()
     assert killed == ("ada", "KillInvocation", f"KillInvocation requested by ada: id={invocation_id!r}")
     assert refused[:2] == ("bob", "RemoveDeployment")
@@ -70,7 +71,7 @@ async def test_a_change_is_audited_when_its_caller_disconnects(node, audited):
         await asyncio.Event().wait()
 
     slow = replace(Admin.RemoveDeployment, implementation=never_returns)
-    task = asyncio.create_task(Admin(node).execute(slow, pb.RemoveDeploymentRequest(id="dp_1"), "ada"))
+    task = asyncio.create_task(Admin(node).execute(slow, pb.RemoveDeploymentRequest(id="dp_1"), Caller("ada")))
     await started.wait()
     task.cancel()
     await asyncio.wait([task])
@@ -81,7 +82,7 @@ async def test_a_change_is_audited_when_its_caller_disconnects(node, audited):
 async def test_a_refused_bulk_request_gets_one_entry_of_limited_size(node, audited):
     request = pb.SteerInvocationsRequest(method="KillInvocation", ids=["inv_1"] * 50_000)
     with pytest.raises(InvalidRequest):
-        await Admin(node).execute(Admin.SteerInvocations, request, "ada")
+        await Admin(node).execute(Admin.SteerInvocations, request, Caller("ada"))
     [(_, method, text)] = audited()
     assert (method, len(text) < 10_000) == ("SteerInvocations", True)
 
@@ -103,7 +104,7 @@ async def request_for(declared, rest, target, body=None):
     encoded = b"" if body is None else json.dumps(body).encode()
     request = RestRequest(
         route=route, admin=recorder, queries=None, path=parameters, query=query, headers={}, body=encoded, version=0,
-        caller="ada",
+        caller=Caller("ada"),
     )  # fmt: skip
     reply = await route.serve(request)
 

@@ -32,7 +32,8 @@ def file(tmp_path, monkeypatch):
 
 
 def refusal(tokens, token):
-    return tokens.refusal(f"Bearer {token}", Permission.READ)
+    verdict = tokens.admit(f"Bearer {token}", Permission.READ)
+    return verdict if isinstance(verdict, Refusal) else None
 
 
 def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file):

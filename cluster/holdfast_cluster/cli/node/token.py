@@ -23,7 +23,7 @@ from holdfast_cluster.security.permissions import ROLES
     "services",
     multiple=True,
     metavar="NAME",
-    help="A service that a worker may serve, or a prefix followed by *; repeatable.",
+    help="Limit the token to this service, or to a prefix followed by *; repeatable.",
 )
 @click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
 @click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
@@ -36,16 +36,18 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
 
     \b
     Roles:
-      read-only  read everything, including metrics
-      ingress    call services, use public logs
-      worker     serve the services that --service names, and nothing else
-      operator   all of these, and manage invocations and deployments
-      admin      everything
+      status-only  read status and metrics, but no inputs, results or state
+      read-only    read everything, including metrics
+      ingress      call services, use public logs
+      worker       serve the services that --service names, and nothing else
+      operator     all of these, and manage invocations and deployments
+      admin        everything
 
     \b
     Examples:
       holdfast token prometheus --role read-only --file /etc/holdfast/tokens.toml
       holdfast token shop --role ingress --expires 90d
+      holdfast token checkout-team --role operator --service cart --service 'checkout.*'
       holdfast token billing --role worker --service invoices --service 'billing.*'
     """
     from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
@@ -66,8 +68,10 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
     except BadEntry as error:
         raise CommandFailed(f"--service: {error}", USAGE) from None
     if is_dry_run():
+        limit = f" for {', '.join(services)}" if services else ""
         print_dry_run(
-            f"create a token with the role {role}" + (f" and add [{name}] to {path}" if path else ""), as_json=False
+            f"create a token with the role {role}{limit}" + (f" and add [{name}] to {path}" if path else ""),
+            as_json=False,
         )
         return
     secret = make_token(name)

@@ -1,5 +1,13 @@
 // The client for the node's interfaces: the REST routes, SQL, and calls through the ingress.
 
+/** The path of the pages, with a trailing slash. It is /ui/ unless a proxy serves them elsewhere. */
+export const ROOT = new URL(".", import.meta.url).pathname;
+
+/** Returns the URL of a page. A slash within a name becomes ~2F, because a proxy that decodes %2F would break the links in index.html. */
+export const pageUrl = to => ROOT + to.replace(/^[^?#]*/, path => path.replaceAll("~", "~7E").replaceAll("%2F", "~2F"));
+/** The inverse of `pageUrl`. */
+export const pageOf = url => url.slice(ROOT.length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~7E", "~"));
+
 export class ApiError extends Error {
 	constructor(message, status) {
 		super(message);
@@ -10,12 +18,15 @@ export class ApiError extends Error {
 /** Quotes the integers in a JSON string that JavaScript would round. */
 export const quoteBigIntegers = json => json.replace(/"(?:[^"\\]|\\.)*"|[-+.\w]+/g, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
 
+/** Writes ~ for % in the path of a URL, because proxies decode or refuse some escapes. The node reverses this. */
+const proxySafe = url => url.replace(/^[^?]*/, path => path.replaceAll("~", "%7E").replaceAll("%", "~"));
+
 async function request(method, path, body, seconds = 20) {
 	let response;
 	try {
-		response = await fetch(`/ui/${path}`, {
+		response = await fetch(ROOT + proxySafe(path), {
 			method,
-			headers: { accept: "application/json", ...(body === undefined ? {} : { "content-type": "application/json" }) },
+			headers: { accept: "application/json", "x-holdfast-ui": "1", ...(body === undefined ? {} : { "content-type": "application/json" }) },
 			body,
 			signal: AbortSignal.timeout(seconds * 1000)
 		});

@@ -21,19 +21,14 @@ let health = { text: "", tone: "" };
 let attention = 0;
 let mustSignIn = false;
 
-const here = () =>
-	location.pathname
-		.replace(/^\/ui\/?/, "")
-		.split("/")
-		.filter(Boolean)
-		.map(decodeURIComponent);
+const here = () => api.pageOf(location.pathname).split("/").filter(Boolean).map(decodeURIComponent);
 
 function frame() {
 	const [first = ""] = here();
 	return h(
 		"nav",
 		{ id: "nav", label: "Pages" },
-		link("", { class: "brand", label: "Holdfast" }, h("img", { src: "/ui/logo.svg", alt: "" }), h("span", "Holdfast")),
+		link("", { class: "brand", label: "Holdfast" }, h("img", { src: `${api.ROOT}logo.svg`, alt: "" }), h("span", "Holdfast")),
 		h("button.jump", { onclick: jump, label: "Go to" }, icon("search"), h("span", "Go to…"), h("kbd", "/")),
 		h(
 			"div.pages",
@@ -133,7 +128,7 @@ async function show() {
 }
 
 export function go(to, { replace = false } = {}) {
-	history[replace ? "replaceState" : "pushState"](null, "", `/ui/${to}`);
+	history[replace ? "replaceState" : "pushState"](null, "", api.pageUrl(to));
 	if (replace) return;
 	scrollTo(0, 0);
 	document.getElementById("main").focus({ preventScroll: true });
@@ -269,10 +264,10 @@ async function jump() {
 
 addEventListener("popstate", show);
 addEventListener("click", event => {
-	const to = event.target.closest?.("a[href^='/ui/']");
-	if (!to || event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey || to.download) return;
+	const to = event.target.closest?.("a[href]");
+	if (!to?.getAttribute("href").startsWith(api.ROOT) || event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey || to.download) return;
 	event.preventDefault();
-	go(to.getAttribute("href").slice(4));
+	go(api.pageOf(to.getAttribute("href")));
 });
 addEventListener("keydown", event => {
 	const typing = event.target.closest?.("input, textarea, select, dialog");
@@ -293,6 +288,8 @@ if (who)
 	Object.assign(permits, Object.fromEntries(who.permits.map(one => [one, true])), {
 		signed: who.needed && who.permits.length > 0,
 		known: true,
+		services: who.services,
+		payloads: who.payloads,
 		address: `${location.hostname}:${who.grpc_port}`.replace(/^(localhost|127.0.0.1):8081$/, "")
 	});
 show();

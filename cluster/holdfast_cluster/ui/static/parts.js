@@ -1,6 +1,6 @@
 // Components that all pages share.
 import { h, patch } from "./dom.js";
-import { act } from "./api.js";
+import { act, pageUrl } from "./api.js";
 import { count, duration, moment, since } from "./format.js";
 
 // Icons of 16 x 16 with a stroke of 1.5. Each state has its own shape, so that colour is never the only cue.
@@ -37,7 +37,7 @@ const look = name => (name === "succeeded" ? "completed" : name);
 export const state = (name, word = name.replace("-", " ")) => h("span", { class: `state ${look(name)}` }, icon(look(name)), word && h("span", word));
 
 export const url = encodeURIComponent;
-export const link = (to, props, ...children) => h("a", { href: `/ui/${to}`, ...props }, ...children);
+export const link = (to, props, ...children) => h("a", { href: pageUrl(to), ...props }, ...children);
 export const toInvocation = (id, ...children) => link(`invocations/${url(id)}`, {}, ...children);
 const dated = time => ({ datetime: new Date(time).toISOString(), title: moment(time) });
 export const ago = iso => h("time", dated(iso), since(iso) < 60_000 ? `${Math.max(0, Math.floor(since(iso) / 1000))} s` : duration(since(iso)));

@@ -419,6 +419,16 @@ class Context(ABC):
         ``type`` is the type of the value.
         """
 
+    def ask(self, message: str, type: type[T], *, timeout: Duration | None = None) -> Awakeable[T]:
+        """Ask the caller a question whose answer has the given type::
+
+            if await ctx.ask(f"Refund {cents} cents?", bool, timeout="3d"): ...
+
+        An MCP client shows it to its user. Other callers find it on the invocation's stream, and answer by resolving
+        the awakeable. The future raises `Unanswered` if the caller declines, or after ``timeout``.
+        """
+        raise NotImplementedError
+
     @abstractmethod
     def resolve_awakeable(self, id: str, value: Any) -> None:
         """Deliver the result of an awakeable."""

@@ -5,8 +5,8 @@ A question is an awakeable, a future that outside code completes by its id, toge
 * a `QuestionItem` on the invocation's stream, with the text, the id and the schema of the answer;
 * the attribute `OPEN_ATTRIBUTE`, which lists the questions whose answer the handler still wants.
 
-Both are stored by the node, so a reader sees an open question while no app runs the handler. The text is an item because
-attributes are short, and a codec does not encode them.
+Both are stored by the node, so a reader sees an open question while no app runs the handler. The text is an item
+because attributes are short, and a codec does not encode them.
 """
 
 from __future__ import annotations

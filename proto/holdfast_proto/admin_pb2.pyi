@@ -1266,6 +1266,7 @@ class JournalEntry(_message.Message):
     RAW_FIELD_NUMBER: _builtins.int
     APPENDED_AT_MS_FIELD_NUMBER: _builtins.int
     ISSUED_AT_FIELD_NUMBER: _builtins.int
+    LIST_ITEMS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     type: _builtins.int
     """The message code."""
@@ -1282,6 +1283,10 @@ class JournalEntry(_message.Message):
     appended_at_ms: _builtins.int
     issued_at: _builtins.str
     """The line of code that issued a command, such as "shop.py:12, in order", if known."""
+    @_builtins.property
+    def list_items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The items of a ReadList's result. A client adds them for an offline replay."""
+
     def __init__(
         self,
         *,
@@ -1295,10 +1300,11 @@ class JournalEntry(_message.Message):
         raw: _builtins.bytes = ...,
         appended_at_ms: _builtins.int = ...,
         issued_at: _builtins.str = ...,
+        list_items: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "index", b"index", "issued_at", b"issued_at", "name", b"name", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1839,25 +1845,127 @@ class ObjectState(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    LISTS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     version: _builtins.str
-    """A hash of the key's whole state. Set on the first page for one key."""
+    """A hash of all values of the key. Set on the first page for one key."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateEntry]: ...
+    @_builtins.property
+    def lists(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateListSummary]:
+        """The key's lists, up to 1,000. For one key, they are on the first page."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         entries: _abc.Iterable[Global___StateEntry] | None = ...,
         version: _builtins.str = ...,
+        lists: _abc.Iterable[Global___StateListSummary] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "key", b"key", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "key", b"key", "lists", b"lists", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ObjectState: _TypeAlias = ObjectState  # noqa: Y015
+
+@_typing.final
+class StateListSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    length: _builtins.int
+    size_bytes: _builtins.int
+    """The total size of its items. Not set in a list of all keys."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        length: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateListSummary: _TypeAlias = StateListSummary  # noqa: Y015
+
+@_typing.final
+class ReadListRequest(_message.Message):
+    """An item's position counts all items that were appended before it, including those that have been removed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    key: _builtins.str
+    name: _builtins.str
+    position: _builtins.int
+    """Where the page starts. If absent, at the list's oldest item."""
+    page_size: _builtins.int
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        key: _builtins.str = ...,
+        name: _builtins.str = ...,
+        position: _builtins.int | None = ...,
+        page_size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "key", b"key", "name", b"name", "page_size", b"page_size", "position", b"position", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
+    _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__position) -> _WhichOneofReturnType__position | None: ...
+
+Global___ReadListRequest: _TypeAlias = ReadListRequest  # noqa: Y015
+
+@_typing.final
+class ReadListResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
+    """The position of the list's oldest item."""
+    end: _builtins.int
+    """The position of the next item that is appended."""
+    created: _builtins.int
+    """Changes when the list starts again at position 0."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Empty if the item at that position is not stored."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[_builtins.bytes] | None = ...,
+        first: _builtins.int = ...,
+        end: _builtins.int = ...,
+        created: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "end", b"end", "first", b"first", "items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadListResponse: _TypeAlias = ReadListResponse  # noqa: Y015
 
 @_typing.final
 class ListStateResponse(_message.Message):
@@ -1892,16 +2000,19 @@ class EditStateRequest(_message.Message):
     CLEAR_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    CLEAR_LISTS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     key: _builtins.str
     replace: _builtins.bool
-    """Clear every entry that is not in `set`."""
+    """Clear every entry that is not in `set`. If `set` is empty, clear all lists too."""
     version: _builtins.str
     """If set, the edit is refused unless the state still has this version."""
     @_builtins.property
     def set(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateEntry]: ...
     @_builtins.property
     def clear(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def clear_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1911,10 +2022,11 @@ class EditStateRequest(_message.Message):
         clear: _abc.Iterable[_builtins.str] | None = ...,
         replace: _builtins.bool = ...,
         version: _builtins.str = ...,
+        clear_lists: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clear", b"clear", "key", b"key", "replace", b"replace", "service", b"service", "set", b"set", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clear", b"clear", "clear_lists", b"clear_lists", "key", b"key", "replace", b"replace", "service", b"service", "set", b"set", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

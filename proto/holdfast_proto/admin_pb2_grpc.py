@@ -149,6 +149,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ListStateRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ListStateResponse.FromString,
                 _registered_method=True)
+        self.ReadList = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ReadList',
+                request_serializer=holdfast__proto_dot_admin__pb2.ReadListRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ReadListResponse.FromString,
+                _registered_method=True)
         self.EditState = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/EditState',
                 request_serializer=holdfast__proto_dot_admin__pb2.EditStateRequest.SerializeToString,
@@ -450,6 +455,12 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListState(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadList(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -778,6 +789,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListState,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ListStateRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ListStateResponse.SerializeToString,
+            ),
+            'ReadList': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadList,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ReadListRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ReadListResponse.SerializeToString,
             ),
             'EditState': grpc.unary_unary_rpc_method_handler(
                     servicer.EditState,
@@ -1551,6 +1567,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ListState',
             holdfast__proto_dot_admin__pb2.ListStateRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ListStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadList(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ReadList',
+            holdfast__proto_dot_admin__pb2.ReadListRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ReadListResponse.FromString,
             options,
             channel_credentials,
             insecure,

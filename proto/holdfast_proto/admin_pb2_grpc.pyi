@@ -72,6 +72,7 @@ class AdminStub:
     SteerInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ListState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]
+    ReadList: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]
     EditState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]
     """Replaces, sets or clears state of one object key."""
     PutSchedule: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PutScheduleRequest, _admin_pb2.ScheduleState]
@@ -171,6 +172,7 @@ class AdminAsyncStub(AdminStub):
     SteerInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]  # type: ignore[assignment]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ListState: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]  # type: ignore[assignment]
+    ReadList: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]  # type: ignore[assignment]
     EditState: _aio.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]  # type: ignore[assignment]
     """Replaces, sets or clears state of one object key."""
     PutSchedule: _aio.UnaryUnaryMultiCallable[_admin_pb2.PutScheduleRequest, _admin_pb2.ScheduleState]  # type: ignore[assignment]
@@ -405,6 +407,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListStateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListStateResponse, _abc.Awaitable[_admin_pb2.ListStateResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ReadList(
+        self,
+        request: _admin_pb2.ReadListRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReadListResponse, _abc.Awaitable[_admin_pb2.ReadListResponse]]: ...
 
     @_abc_1.abstractmethod
     def EditState(

@@ -680,6 +680,7 @@ class Open(_message.Message):
     """The protocol extensions that the node can store. 0: none, as in an older release. From 1 on: Items, Checkpoint, and
     state with a time to live. From 2 on: StepLimit.thread_runs. From 3 on: a ProposeRunCompletion with the flag
     REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
+    From 4 on: the commands for lists.
     """
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""
@@ -829,6 +830,33 @@ class Items(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Items: _TypeAlias = Items  # noqa: Y015
+
+@_typing.final
+class ListItems(_message.Message):
+    """0xFC30, node to endpoint: the next items of a ReadList. All of them precede its completion, also among the known
+    entries, where these frames are not counted.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    completion_id: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        completion_id: _builtins.int = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListItems: _TypeAlias = ListItems  # noqa: Y015
 
 @_typing.final
 class Checkpoint(_message.Message):

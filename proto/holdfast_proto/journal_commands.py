@@ -38,6 +38,9 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.GET_INVOCATION_OUTPUT: pb.GetInvocationOutputCommandMessage,
     M.COMPLETE_AWAKEABLE: pb.CompleteAwakeableCommandMessage,
     M.SET_ATTRIBUTES: pb.SetAttributesCommandMessage,
+    M.APPEND_LIST: pb.AppendListCommandMessage,
+    M.TRIM_LIST: pb.TrimListCommandMessage,
+    M.READ_LIST: pb.ReadListCommandMessage,
 }
 assert COMMAND_MESSAGES.keys() == set(filter(is_command, M)), "every command code has a message"
 

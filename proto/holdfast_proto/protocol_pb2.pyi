@@ -1391,6 +1391,146 @@ class SetAttributesCommandMessage(_message.Message):
 Global___SetAttributesCommandMessage: _TypeAlias = SetAttributesCommandMessage  # noqa: Y015
 
 @_typing.final
+class AppendListCommandMessage(_message.Message):
+    """A list is state of an object or workflow whose items are appended, and read in ranges. Lists and values have separate
+    names. ClearAllState removes the items of all lists too.
+    0x7F30
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    name: _builtins.str
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """1 to 1,000"""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        items: _abc.Iterable[_builtins.bytes] | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "key", b"key", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppendListCommandMessage: _TypeAlias = AppendListCommandMessage  # noqa: Y015
+
+@_typing.final
+class TrimListCommandMessage(_message.Message):
+    """0x7F31"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    DROP_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    drop: _builtins.int
+    """remove this many of the oldest items"""
+    keep: _builtins.int
+    """remove all but this many of the newest items"""
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        drop: _builtins.int = ...,
+        keep: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "drop", b"drop", "keep", b"keep"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "drop", b"drop", "keep", b"keep", "key", b"key", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_count: _TypeAlias = _typing.Literal["drop", "keep"]  # noqa: Y015
+    _WhichOneofArgType_count: _TypeAlias = _typing.Literal["count", b"count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_count) -> _WhichOneofReturnType_count | None: ...
+
+Global___TrimListCommandMessage: _TypeAlias = TrimListCommandMessage  # noqa: Y015
+
+@_typing.final
+class ReadListCommandMessage(_message.Message):
+    """0x7F32, completed by 0xFB32 (list_range or failure)"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    start: _builtins.int
+    """start and stop select items like a slice in Python"""
+    stop: _builtins.int
+    result_completion_id: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        start: _builtins.int = ...,
+        stop: _builtins.int | None = ...,
+        result_completion_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stop", b"_stop", "stop", b"stop"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop", b"_stop", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__stop: _TypeAlias = _typing.Literal["stop"]  # noqa: Y015
+    _WhichOneofArgType__stop: _TypeAlias = _typing.Literal["_stop", b"_stop"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stop) -> _WhichOneofReturnType__stop | None: ...
+
+Global___ReadListCommandMessage: _TypeAlias = ReadListCommandMessage  # noqa: Y015
+
+@_typing.final
+class ListRange(_message.Message):
+    """The result of ReadList. The items are not in the journal: they precede it in ListItems frames, see endpoint.proto."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LENGTH_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    length: _builtins.int
+    """of the whole list; the other fields are set only if the read selected any items"""
+    key: _builtins.bytes
+    created: _builtins.int
+    """tells apart lists that had the same key"""
+    first: _builtins.int
+    """the position of the first item, among all that were ever appended"""
+    end: _builtins.int
+    """the position after the last item"""
+    def __init__(
+        self,
+        *,
+        length: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        created: _builtins.int = ...,
+        first: _builtins.int = ...,
+        end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "end", b"end", "first", b"first", "key", b"key", "length", b"length"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRange: _TypeAlias = ListRange  # noqa: Y015
+
+@_typing.final
 class IssuedAt(_message.Message):
     """Extra fields that the Python SDK appends to its commands, for diagnostics: where in the handler's code each was
     issued. Other readers skip them as unknown fields.
@@ -1435,6 +1575,7 @@ class Notification(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     STATE_KEYS_FIELD_NUMBER: _builtins.int
+    LIST_RANGE_FIELD_NUMBER: _builtins.int
     DROPPED_BYTES_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
@@ -1450,6 +1591,10 @@ class Notification(_message.Message):
     def failure(self) -> Global___Failure: ...
     @_builtins.property
     def state_keys(self) -> Global___StateKeys: ...
+    @_builtins.property
+    def list_range(self) -> Global___ListRange:
+        """Holdfast extension"""
+
     def __init__(
         self,
         *,
@@ -1461,15 +1606,16 @@ class Notification(_message.Message):
         failure: Global___Failure | None = ...,
         invocation_id: _builtins.str = ...,
         state_keys: Global___StateKeys | None = ...,
+        list_range: Global___ListRange | None = ...,
         dropped_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["completion_id", "signal_id", "signal_name"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["void", "value", "failure", "invocation_id", "state_keys"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["void", "value", "failure", "invocation_id", "state_keys", "list_range"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from datetime import datetime
 from random import Random
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
@@ -133,6 +133,55 @@ class Promise(ABC, Generic[T]):
         """Fail the promise: waiting handlers receive a TerminalError. Raises TerminalError (409) if it is already
         completed.
         """
+
+
+class SharedStateList(ABC, Generic[T]):
+    """A list in the state of a key, as a shared handler sees it; see `SharedContext.state_list`.
+
+    Each read asks the node, and sees the list at one instant, including the handler's own earlier changes.
+    """
+
+    @abstractmethod
+    def length(self) -> Future[int]:
+        """Return the number of items."""
+
+    @abstractmethod
+    def read(self, start: int = 0, stop: int | None = None) -> Future[list[T]]:
+        """Return the items that the slice ``[start:stop]`` selects; by default all. Index 0 is the oldest item that the
+        list still has. Raises TerminalError (413) if the invocation would have read more than 128 MiB from lists.
+        """
+
+    @abstractmethod
+    def last(self, count: int) -> Future[list[T]]:
+        """Return the newest ``count`` items, oldest first, or all if there are fewer."""
+
+
+class StateList(SharedStateList[T]):
+    """A list in the state of a key, which this handler may change. Like `ObjectContext.set`, a change needs no await,
+    and is not rolled back if the handler fails later.
+    """
+
+    @abstractmethod
+    def append(self, item: T, /, *, may_differ: bool = False) -> None:
+        """Add an item at the end. A replay must append the same item, unless ``may_differ`` is set: then the item of
+        the first run stands, so it may contain a timestamp, for example.
+        """
+
+    @abstractmethod
+    def extend(self, items: Iterable[T], /, *, may_differ: bool = False) -> None:
+        """Add several items at the end, like `append`. Readers see them arrive in groups of 1,000."""
+
+    @abstractmethod
+    def drop_oldest(self, count: int) -> None:
+        """Remove the oldest ``count`` items, or all if there are fewer."""
+
+    @abstractmethod
+    def keep_last(self, count: int) -> None:
+        """Remove all but the newest ``count`` items."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Remove all items."""
 
 
 class StepOptions(TypedDict, total=False):
@@ -479,6 +528,10 @@ class SharedContext(Context):
     def keys(self) -> Future[list[str]]:
         """List the names of this key's stored values."""
 
+    def state_list(self, name: str, type: type[T]) -> SharedStateList[T]:
+        """Return this key's list with the given name, for reading. ``type`` is the type of its items, or a `Serde`."""
+        raise NotImplementedError
+
 
 class ObjectContext(SharedContext):
     """The context of a virtual object's exclusive handler. Only one exclusive handler runs per key at a time, so it may
@@ -495,7 +548,18 @@ class ObjectContext(SharedContext):
 
     @abstractmethod
     def clear(self, name: str | None = None) -> None:
-        """Delete the value stored under ``name``. Without a name, delete all state of this key."""
+        """Delete the value stored under ``name``. Without a name, delete all values and lists of this key."""
+
+    def state_list(self, name: str, type: type[T]) -> StateList[T]:
+        """Return this key's list with the given name: state that can grow without making calls more expensive::
+
+            messages = ctx.state_list("messages", Message)
+            messages.append(message)
+            recent = await messages.last(20)
+
+        A list that was never appended to is empty. Lists and values have separate names.
+        """
+        raise NotImplementedError
 
 
 class WorkflowContext(ObjectContext):

@@ -35,7 +35,7 @@ from holdfast.handler import HandlerDefinition
 from holdfast.interceptor import Interceptor
 from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HEADER, PROTOCOL_VERSION, MessageType, completion_of, is_command
+from holdfast_proto.framing import FEATURES, HEADER, PROTOCOL_VERSION, MessageType, completion_of, is_command
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
@@ -182,7 +182,7 @@ class _Replay:
             protocol_version=PROTOCOL_VERSION,
             attempt=invocation.attempt,
             invocation_id=invocation.id,
-            features=1,
+            features=FEATURES,
             items=EMITTED,
             awakeables=invocation.awakeables,
         )
@@ -204,7 +204,14 @@ class _Replay:
                 what = f"entry {dropped.index} read a large state value, which is not retained after completion"
                 self._finish("failed", f"{what}: replay an invocation that is still running")
                 return
+            if incomplete := next(filter(_lacks_list_items, entries), None):
+                what = f"entry {incomplete.index} refers to items of a list that the recording does not have"
+                self._finish("failed", f"{what}: once removed, they are kept only until the invocation completes")
+                return
             for entry in entries:
+                if entry.list_items:
+                    items = ep.ListItems(completion_id=entry.completion_id, values=entry.list_items)
+                    attempt.receive(MessageType.LIST_ITEMS, items.SerializeToString())
                 attempt.receive(entry.type, entry.raw)
             attempt.half_close()  # This makes the attempt suspend when it has to wait.
             attempt.advance()
@@ -272,6 +279,13 @@ def _value_was_dropped(entry: admin_pb2.JournalEntry) -> bool:
     if entry.type == MessageType.GET_EAGER_STATE:
         return protocol_pb2.GetEagerStateCommandMessage.FromString(entry.raw).dropped_bytes > 0
     return entry.type == _READ and protocol_pb2.Notification.FromString(entry.raw).dropped_bytes > 0
+
+
+def _lacks_list_items(entry: admin_pb2.JournalEntry) -> bool:
+    if entry.type != MessageType.READ_LIST_COMPLETION:
+        return False
+    found = protocol_pb2.Notification.FromString(entry.raw).list_range
+    return len(entry.list_items) != found.end - found.first
 
 
 class _TracedJournal(Journal):

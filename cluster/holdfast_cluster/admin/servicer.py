@@ -122,7 +122,7 @@ def _partition_of_invocation(self: AdminServicer, request: pb.InvocationRequest)
     return self._node.router.partition_of(_decode_id(request.id))
 
 
-def _partition_of_key(self: AdminServicer, request: pb.EditStateRequest) -> int:
+def _partition_of_key(self: AdminServicer, request: pb.EditStateRequest | pb.ReadListRequest) -> int:
     return self._state.partition_of(request.service, request.key)
 
 
@@ -396,6 +396,11 @@ class AdminServicer:
         _check_filter(request, "key")
         partitions = await self._confirmed_partitions()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
+
+    @operation(READ, leader_of=_partition_of_key, rest="GET /services/{service}/state/list")
+    async def ReadList(self, request: pb.ReadListRequest) -> pb.ReadListResponse:
+        """Return a page of the items of one list in a key's state."""
+        return self._state.read_list(self._node.catalog, request)
 
     @operation(ADMINISTER, leader_of=_partition_of_key)
     async def EditState(self, request: pb.EditStateRequest) -> pb.EditStateResponse:

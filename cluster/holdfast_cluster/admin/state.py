@@ -4,14 +4,17 @@ A response is limited in entries and in bytes, and its page token marks where th
 has the names of their state, but no values. An edit is an ordinary command: it is applied atomically, in order with all
 other changes to the key. A handler that is running at that time continues with the state that it already has.
 
-In the STATE table, the rows of one key form a *group*, with one row for each state name.
+In the STATE table, the rows of one key form a *group*, with one row for each state name. Lists have separate names
+and tables: a key's state shows their lengths, and ReadList their items.
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
+import heapq
 from collections.abc import Mapping
+from itertools import groupby, islice
 
 from msgspec.structs import replace
 
@@ -20,6 +23,7 @@ from holdfast_cluster.admin.invocations.listing import page_size
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX, Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.machine.objects.state_version import state_version
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -37,10 +41,12 @@ NAMES_PER_KEY_MAX = 20
 VALUE_BYTES_MAX = 32 * 1024 * 1024
 """The size of a frame, which also limits the values that handlers set."""
 EDITS_MAX = 1_000
+LISTS_MAX = 1_000
+"""Limit on the lists shown for one key. The SQL table `state_lists` has all."""
 
 
 class StateAdmin:
-    """Implements the ListState and EditState operations."""
+    """Implements the ListState, ReadList and EditState operations."""
 
     def __init__(self, processors: Mapping[int, PartitionProcessor], count: int) -> None:
         """``count`` is the cluster's number of partitions, and ``processors`` has those on this node."""
@@ -68,6 +74,21 @@ class StateAdmin:
             _check_keyed(catalog, request.service)
         return response
 
+    def read_list(self, catalog: Catalog, request: admin_pb2.ReadListRequest) -> admin_pb2.ReadListResponse:
+        """Return a page of a list. Raises InvalidRequest; NotFound or Refused if the service can't have lists."""
+        for field in ("service", "key", "name"):
+            if not getattr(request, field):
+                raise InvalidRequest(f"{field} is empty; a list is identified by service, key and name")
+        size, storage = page_size(request.page_size), self._partition(request.service, request.key).storage
+        group, name = t.object_group(request.service, request.key), request.name.encode()
+        head = storage.get(t.LISTS, group, name)
+        if head is None:
+            _check_keyed(catalog, request.service)
+            return admin_pb2.ReadListResponse()
+        positions = range(request.position if request.HasField("position") else head.first, head.end)
+        items = lists.read_page(storage, group, name, positions[:size], RESPONSE_BYTES_MAX)
+        return admin_pb2.ReadListResponse(items=items, first=head.first, end=head.end, created=head.created)
+
     async def edit_state(self, catalog: Catalog, request: admin_pb2.EditStateRequest) -> None:
         """Apply an edit. Raises InvalidRequest, NotFound, Refused, ResourceExhausted, Unavailable."""
         _check_keyed(catalog, request.service)
@@ -76,6 +97,8 @@ class StateAdmin:
         changes = tuple((entry.name.encode(), entry.value) for entry in request.set)
         cleared = tuple(name.encode() for name in request.clear)
         edit = EditState(request.service, request.key, changes, cleared, request.replace, expected_version=version)
+        edit = replace(edit, clear_lists=tuple(name.encode() for name in request.clear_lists))
+        _check_kinds(partition.storage, edit)
         if version and partition.behind(required_format(edit)):
             # Nodes of an earlier release would overlook the version, so during an upgrade only the leader checks it.
             if (found := state_version(partition.storage, request.service, request.key)) != version:
@@ -90,18 +113,21 @@ class StateAdmin:
 
     def _list_one_key(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
         storage = self._partition(request.service, request.key).storage
-        state = admin_pb2.ObjectState(key=request.key)
+        state, group = admin_pb2.ObjectState(key=request.key), t.object_group(request.service, request.key)
         if not request.page_token:
             state.version = state_version(storage, request.service, request.key)
+            for name, head in islice(lists.heads(storage, group), LISTS_MAX):
+                size_bytes = lists.size(storage, group, name, head)
+                state.lists.add(name=_text(name), length=head.length, size_bytes=size_bytes)
         bytes_left = RESPONSE_BYTES_MAX
         _, start = _decode_token(request.page_token)
-        for name, row in storage.scan(t.STATE, t.object_group(request.service, request.key), start, size + 1):
+        for name, row in storage.scan(t.STATE, group, start, size + 1):
             value = t.state_value(row) or b""
             if len(state.entries) == size or (state.entries and len(value) > bytes_left):
                 return admin_pb2.ListStateResponse(objects=[state], next_page_token=_token(0, name))
             bytes_left -= len(value)
             state.entries.add(name=_text(name), value=value)
-        return admin_pb2.ListStateResponse(objects=[state] if state.entries else [])
+        return admin_pb2.ListStateResponse(objects=[state] if state.entries or state.lists else [])
 
     def _list_all_keys(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:
         response = admin_pb2.ListStateResponse()
@@ -112,13 +138,17 @@ class StateAdmin:
                 response.next_page_token = _token(partition, b"")
                 return response
             storage = self._processors[partition].storage
-            for group in storage.scan_groups(t.STATE, prefix, start):
+            groups = (storage.scan_groups(table, prefix, start) for table in (t.STATE, t.LISTS))
+            for group, _ in groupby(heapq.merge(*groups)):
                 if len(response.objects) == size:
                     response.next_page_token = _token(partition, group)
                     return response
                 names = [name for name, _ in storage.scan(t.STATE, group, limit=NAMES_PER_KEY_MAX)]
                 entries = [admin_pb2.StateEntry(name=_text(name)) for name in names]
-                response.objects.add(key=t.key_of_group(request.service, group), entries=entries)
+                heads = islice(lists.heads(storage, group), NAMES_PER_KEY_MAX)
+                shown = [admin_pb2.StateListSummary(name=_text(name), length=head.length) for name, head in heads]
+                if entries or shown:
+                    response.objects.add(key=t.key_of_group(request.service, group), entries=entries, lists=shown)
             start = b""
         return response
 
@@ -146,13 +176,13 @@ def _check_edit(request: admin_pb2.EditStateRequest) -> None:
     # No call could read that state.
     if request.set and (key_bytes := len(split(request.key)[1].encode())) > KEY_BYTES_MAX:
         raise InvalidRequest(f"key has {key_bytes:,} bytes, the limit is {KEY_BYTES_MAX:,}")
-    edits = len(request.set) + len(request.clear)
+    edits = len(request.set) + len(request.clear) + len(request.clear_lists)
     if edits > EDITS_MAX:
         raise InvalidRequest(f"set and clear have {edits:,} entries, the limit is {EDITS_MAX:,}")
     if not edits and not request.replace:
         raise InvalidRequest("nothing to do: set and clear are empty, and replace is not set")
     names = [entry.name for entry in request.set]
-    for name in [*names, *request.clear]:
+    for name in [*names, *request.clear, *request.clear_lists]:
         if not 1 <= len(name.encode()) <= STATE_KEY_BYTES_MAX:
             size = len(name.encode())
             raise InvalidRequest(
@@ -166,6 +196,25 @@ def _check_edit(request: admin_pb2.EditStateRequest) -> None:
             raise InvalidRequest(
                 f"value of state {entry.name!r} has {len(entry.value):,} bytes, the limit is {VALUE_BYTES_MAX:,}"
             )
+
+
+def _check_kinds(storage: t.TableReader, edit: EditState) -> None:
+    """Refuse an edit that takes a list for a value or the reverse, and so would not have the intended effect."""
+    group = t.object_group(edit.service, edit.key)
+
+    def is_list(name: bytes) -> bool:
+        head = storage.get(t.LISTS, group, name)
+        return head is not None and head.length > 0
+
+    for name in (*(name for name, _ in edit.set), *edit.clear):
+        if is_list(name) and storage.get(t.STATE, group, name) is None:
+            raise InvalidRequest(
+                f"state {_text(name)[:40]!r} is a list, which can't be edited as a value; clear it with "
+                "`holdfast state clear --list`, or with the field clear_lists"
+            )
+    for name in edit.clear_lists:
+        if not is_list(name) and storage.get(t.STATE, group, name) is not None:
+            raise InvalidRequest(f"state {_text(name)[:40]!r} is a value, not a list")
 
 
 def _text(name: bytes) -> str:

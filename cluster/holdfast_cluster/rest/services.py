@@ -65,6 +65,7 @@ class EditState(msgspec.Struct):
     object_key: str
     set: dict[str, str] = {}
     clear: list[str] = []
+    clear_lists: list[str] = []
     version: str = ""
 
 
@@ -218,6 +219,7 @@ async def edit_state(request: RestRequest, service: str, body: EditState) -> Rep
         key=body.object_key,
         set=[pb.StateEntry(name=name, value=text.encode()) for name, text in body.set.items()],
         clear=body.clear,
+        clear_lists=body.clear_lists,
         version=body.version,
     )
     await request.execute(Admin.EditState, message)
@@ -226,7 +228,7 @@ async def edit_state(request: RestRequest, service: str, body: EditState) -> Rep
 
 @ROUTES.add("POST", "/services/{service}/state", Admin.EditState, statuses=(202,))
 async def replace_state(request: RestRequest, service: str, body: ReplaceState) -> Reply[None]:
-    """Replace the whole state of one key."""
+    """Replace all values in the state of one key. An empty new state clears its lists too."""
     try:
         check_scope(body.scope or "", "")
         entries = [

@@ -107,6 +107,9 @@ _DECLARATIONS = {
     "state": """
         partition_key:key scope service_name service_key key key_length:u64 value_utf8 value:bytes value_length:u64
     """,
+    "state_lists": """
+        partition_key:key scope service_name service_key key length:u64 size_bytes:u64
+    """,
     "sys_deployment": """
         id ty endpoint created_at:time min_service_protocol_version:u32 max_service_protocol_version:u32
         services:texts
@@ -265,6 +268,7 @@ KEYS: dict[str, tuple[str, ...]] = {
     "sys_keyed_service_status": _OF_OBJECT,
     "sys_promise": (*_OF_OBJECT, "key"),
     "state": (*_OF_OBJECT, "key"),
+    "state_lists": (*_OF_OBJECT, "key"),
     "schedules": ("name",),
     "limits": ("name",),
 }

@@ -17,8 +17,9 @@ from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandle
 from holdfast_partition_processor.endpoints.http.stream import HttpStream, trace_fields
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
+from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, without_metadata
-from holdfast_partition_processor.invoker.state_reads import StateReads, is_large
+from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import FRAME_FORMATS
@@ -82,7 +83,7 @@ def eager_state(
     return EagerState(fitting, names is not None or left_out > 0, absent, expiring)
 
 
-class OpeningHost(Protocol):
+class OpeningHost(ListHost, Protocol):
     """The operations of the partition that opening an attempt needs."""
 
     def now_ms(self) -> int:
@@ -105,9 +106,13 @@ class Opener:
         self._spans = spans
         self._eager_state_bytes_max = eager_state_bytes_max
         self.state_reads = StateReads()
+        self.list_items = ListItems(host, self.state_reads)
 
-    def has_large_state(self, target: Target, settings: Settings) -> bool:
+    def has_large_state(self, row: Invocation, settings: Settings) -> bool:
         """Return whether the state that is sent with the start counts towards `state_reads`."""
+        if row.list_bytes > SMALL_BYTES_MAX:
+            return True
+        target = row.target
         if target.key is None or settings.state_sent is not None:
             return False
         rows = self._host.read_state(target.service, target.key, None)
@@ -148,6 +153,11 @@ class Opener:
             # The protocol is 0 for Holdfast's own SDK, which also gets Open.
             if protocol:
                 return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
+        if row.list_bytes:
+            if attempt.request_response is None:
+                attempt.reads_lists = True
+            else:
+                journal = self.list_items.insert(row.target, journal)
         opening = _open_message(row, text_id, key, state, now_ms)
         opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
         if predecessor:

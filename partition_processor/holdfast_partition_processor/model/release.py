@@ -52,7 +52,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
         M.GET_INVOCATION_OUTPUT, M.COMPLETE_AWAKEABLE,
     ),
     2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
-    3: (M.STEP_REPORT,),
+    3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST,),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
@@ -74,6 +74,8 @@ def required_format(command: c.Command) -> int:
         case c.AttemptFailed(suspension=suspension) if suspension:
             return 3
         case c.EditState(expected_version=version) if version:
+            return 3
+        case c.EditState(clear_lists=[_, *_]):
             return 3
         case c.Ingest(message=message):
             return required_format(message)

@@ -17,6 +17,9 @@ OUTPUT              sortable invocation id   b""                             the
 STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
 STATE               object                   state key                       value bytes, or Expiring
 EXPIRING            b""                      timer of the value              StateKey
+LISTS               object                   list name                       ListHead
+LIST_ITEMS          list id, segment u56     index u8 in the segment         ListItem
+LIST_READERS        list id                  position u64, invocation id     empty; see `machine.objects.lists`
 PROMISES            object                   promise name                    Promise
 RUNNING             b""                      invocation id                   empty; the status is INVOKED
 LOCKS               b""                      object                          Lock
@@ -73,6 +76,7 @@ from holdfast_partition_processor.model.flow import (
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import Job, JobItem, JobPart
 from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.state_list import ListHead, ListItem
 from holdfast_partition_processor.model.stream import EmittedItems
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -182,6 +186,9 @@ LOGS: Table[LoggedLines] = Table("logs", LoggedLines)
 ATTRIBUTES: Table[bytes] = Table("attributes", bytes)
 STREAMS: Table[EmittedItems] = Table("streams", EmittedItems)
 EXPIRING: Table[StateKey] = Table("expiring", StateKey)
+LISTS: Table[ListHead] = Table("lists", ListHead)
+LIST_ITEMS: Table[ListItem] = Table("list_items", ListItem)
+LIST_READERS: Table[bytes] = Table("list_readers", bytes)
 LIMIT_RULES: Table[LimitRule] = Table("limit_rules", LimitRule)
 LIMITS: Table[LimitState] = Table("limits", LimitState)
 LIMIT_QUEUE: Table[Waiter] = Table("limit_queue", Waiter)
@@ -203,6 +210,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
+    LISTS, LIST_ITEMS, LIST_READERS,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)

@@ -204,6 +204,8 @@ class Attempt:
             elif code == MessageType.STEP_REPORT:
                 if self._steps is not None:
                     self._steps.retry(ep.StepReport.FromString(body).step)
+            elif code == MessageType.LIST_ITEMS:
+                self._journal.receive_list_items(body)
             elif code != MessageType.COMMAND_ACK:
                 raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         elif self.phase is LOADING:
@@ -303,6 +305,9 @@ class Attempt:
             self._take_input(self._start, pb.InputCommandMessage.FromString(body))
         elif is_command(code) or is_notification(code):
             self._journal.load(code, body)
+        elif code == MessageType.LIST_ITEMS:
+            self._journal.receive_list_items(body)
+            return
         else:
             raise ProtocolError(f"message type 0x{code:04x} among the known entries")
         self._entries_left -= 1
@@ -495,8 +500,8 @@ class Attempt:
                 self._emitter.kept_ms = self._definition.stream_kept_ms
             return self._emitter
 
-    def check_features(self, what: str) -> None:
-        if self._opening is None or self._opening.features < 1:
+    def check_features(self, what: str, level: int = 1) -> None:
+        if self._opening is None or self._opening.features < level:
             raise RetryableError(
                 f"cannot {what} until all nodes of the cluster are upgraded to a release that supports it"
             )

@@ -29,6 +29,7 @@ _PAYLOADS: dict[int, str] = {
     MessageType.INPUT: _VALUE,
     MessageType.OUTPUT: _VALUE,
     MessageType.SET_STATE: _VALUE,
+    MessageType.APPEND_LIST: "items",
     MessageType.GET_EAGER_STATE: _VALUE,
     MessageType.COMPLETE_PROMISE: "completion_value",
     MessageType.COMPLETE_AWAKEABLE: _VALUE,
@@ -37,7 +38,7 @@ _PAYLOADS: dict[int, str] = {
     MessageType.CALL: "parameter",
     MessageType.ONE_WAY_CALL: "parameter",
 }
-"""By frame type, the field that carries the user's data, as a `Value` or as bytes."""
+"""By frame type, the field that carries the user's data, as a `Value`, as bytes or as repeated bytes."""
 _CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL)
 
 Convert = Callable[[Codec, bytes], bytes]
@@ -68,6 +69,10 @@ class AttemptPayloads:
                     if item.key == EXCEPTION_KEY and not item.value.startswith("{"):  # Plaintext is a JSON object.
                         item.value = decode(codec, b64decode(item.value)).decode()
             return notification.SerializeToString()
+        if code == MessageType.LIST_ITEMS:
+            items = ep.ListItems.FromString(body)
+            _convert(items, "values", codec, decode)
+            return items.SerializeToString()
         if code not in _PAYLOADS:
             return body
         message = COMMAND_MESSAGES[code].FromString(body)
@@ -111,6 +116,8 @@ def _convert(message: Message, field: str, codec: Codec, convert: Convert) -> No
     payload: Any = getattr(message, field)
     if isinstance(payload, bytes):
         setattr(message, field, convert(codec, payload))
+    elif not isinstance(payload, pb.Value):
+        payload[:] = [convert(codec, value) for value in payload]
     elif message.HasField(field):
         payload.content = convert(codec, payload.content)
 

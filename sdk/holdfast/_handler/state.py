@@ -49,7 +49,7 @@ class State:
 
     def get(self, name: str, future: Waiter) -> None:
         """Complete ``future`` with the value, now or later."""
-        journal, key = self._journal, _key(name)
+        journal, key = self._journal, state_key(name)
         number = journal.completion_id()
         recorded = journal.peek()
         if self._is_lazy(recorded, _GET_LAZY_STATE, key not in self.values, (key,)):
@@ -85,7 +85,7 @@ class State:
 
     def set(self, name: str, content: bytes, kept_ms: int = 0) -> None:
         """Store a value. ``kept_ms`` is its time to live; 0 means forever."""
-        key = _key(name)
+        key = state_key(name)
         command = commands.set_state(key, content)
         if kept_ms:
             command += pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
@@ -97,7 +97,7 @@ class State:
             self.expires_at_ms.pop(key, None)
 
     def clear(self, name: str) -> None:
-        key = _key(name)
+        key = state_key(name)
         self._journal.command(MessageType.CLEAR_STATE, pb.ClearStateCommandMessage(key=key))
         self.values[key] = None
         self.expires_at_ms.pop(key, None)
@@ -117,7 +117,8 @@ class State:
         return any(self.expires_at_ms.get(key, now_ms + 1) <= now_ms for key in keys)
 
 
-def _key(name: Any) -> bytes:
+def state_key(name: Any) -> bytes:
+    """Validate and encode the name of a value or a list."""
     if not isinstance(name, str):
         raise TypeError(f"the name of a state entry must be a str, not {type(name).__name__}")
     return _encoded_name(name)

@@ -119,6 +119,7 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "RestartInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),
         "ExplainInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),
         "ListState": (S.INVALID_ARGUMENT, "service is empty"),
+        "ReadList": (S.INVALID_ARGUMENT, "service is empty"),
         "EditState": (S.NOT_FOUND, "service '' is not registered"),
         "SetLimit": (S.INVALID_ARGUMENT, "'' is not a limit's name"),
         "PutSchedule": (S.NOT_FOUND, "service '' is not registered"),

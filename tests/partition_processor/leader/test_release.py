@@ -122,3 +122,11 @@ async def test_calls_lose_their_traces_until_all_nodes_can_store_them():
     ]
     with pytest.raises(UpgradeIncomplete):
         f.processor.submit(Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.SET_ATTRIBUTES, b""))))
+
+
+@pytest.mark.parametrize("code", [MessageType.APPEND_LIST, MessageType.TRIM_LIST, MessageType.READ_LIST])
+async def test_commands_for_lists_are_refused_until_all_nodes_can_apply_them(code):
+    f = leading()
+    f.processor._behind = lambda needed: ["node-2"] if needed >= 3 else []
+    with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
+        f.processor.submit(Effects(invocation_id(1), 1, (StoredFrame(code, b""),)))

@@ -197,6 +197,20 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
     "set": (M.SET_STATE, lambda a, o, n: pb.SetStateCommandMessage(key=a[0].encode(), value=_value(a[1]))),
     "clear": (M.CLEAR_STATE, lambda a, o, n: pb.ClearStateCommandMessage(key=a[0].encode())),
     "clear-all": (M.CLEAR_ALL_STATE, lambda a, o, n: pb.ClearAllStateCommandMessage()),
+    "append": (
+        M.APPEND_LIST,
+        lambda a, o, n: pb.AppendListCommandMessage(key=a[0].encode(), items=[word.encode() for word in a[1:]]),
+    ),
+    "trim": (
+        M.TRIM_LIST,
+        lambda a, o, n: pb.TrimListCommandMessage(key=a[0].encode(), **{name: int(o[name]) for name in o}),
+    ),
+    "read-list": (
+        M.READ_LIST,
+        lambda a, o, n: pb.ReadListCommandMessage(
+            key=a[0].encode(), result_completion_id=int(a[1]), **{name: int(o[name]) for name in o}
+        ),
+    ),
     "eager": (M.GET_EAGER_STATE, _eager),
     "eager-keys": (
         M.GET_EAGER_STATE_KEYS,

@@ -269,9 +269,10 @@ class World:
     def edit(self, words: list[str]) -> c.EditState:
         (service, key, *rest), options = options_of(words)
         request = int(options.pop("request", 0))
+        lists = (options.pop("list").encode(),) if "list" in options else ()
         setting = tuple((name.encode(), value.encode()) for name, value in options.items())
         clearing = tuple(name.encode() for name in rest if name != "replace")
-        return c.EditState(service, key, setting, clearing, "replace" in rest, request)
+        return c.EditState(service, key, setting, clearing, "replace" in rest, request, clear_lists=lists)
 
     def ingest(self, words: list[str]) -> c.Ingest:
         source, sequence, verb, *rest = words

@@ -129,7 +129,11 @@ class Formatter:
                 return _object(sub)
             case "inbox":
                 return f"{_object(group)} {int.from_bytes(sub, 'big')}"
-            case "state" | "promises":
+            case "list_items":
+                return f"{group[:2].hex()} {int.from_bytes(group[16:] + sub, 'big')}"
+            case "list_readers":
+                return f"{group[:2].hex()} {int.from_bytes(sub[:8], 'big')} {self._name(sub[8:])}"
+            case "state" | "promises" | "lists":
                 return f"{_object(group)} {sub.decode()}"
             case "timers":
                 return f"{self._timer(sub[8:])} at {int.from_bytes(sub[:8], 'big')}"

@@ -28,6 +28,9 @@ GOOD = {
     "set": ["set", "a", "1"],
     "clear": ["clear", "a"],
     "clear-all": ["clear-all"],
+    "append": ["append", "log", "x", "y"],
+    "trim": ["trim", "log", "keep=1"],
+    "read-list": ["read-list", "log", "1"],
     "eager": ["eager", "a", "1"],
     "eager-keys": ["eager-keys", "a"],
     "promise": ["promise", "p", "1"],
@@ -48,8 +51,8 @@ GOOD = {
     "suspend": ["suspend", "1"],
     "end": ["end"],
 }
-READS = {"get", "keys", "eager", "eager-keys"}
-WRITES = {"set", "clear", "clear-all"}
+READS = {"read-list", "get", "keys", "eager", "eager-keys"}
+WRITES = {"set", "clear", "clear-all", "append", "trim"}
 PROMISES = {"promise", "peek", "resolve", "reject"}
 FORBIDDEN = {
     HandlerType.SERVICE: READS | WRITES | PROMISES,
@@ -143,6 +146,9 @@ BAD: dict[str, tuple[int, Message | bytes, str]] = {
         pb.SetStateCommandMessage(key=b"k" * 1025),
         "SetState: the state key has 1025 bytes, the limit is 1024",
     ),
+    "append without items": (M.APPEND_LIST, pb.AppendListCommandMessage(key=b"k"), "AppendList: it has 0 items"),
+    "append of too many items": (M.APPEND_LIST, pb.AppendListCommandMessage(items=[b""] * 1001), "it has 1001 items"),
+    "trim without a count": (M.TRIM_LIST, pb.TrimListCommandMessage(key=b"k"), "TrimList: neither drop nor keep"),
     "attribute without a name": (
         M.SET_ATTRIBUTES,
         pb.SetAttributesCommandMessage(attributes=[pb.Attribute(text="c-7")]),

@@ -101,6 +101,18 @@ messages = st.one_of(
     st.builds(lambda n: (MessageType.SUSPENSION, pb.SuspensionMessage(waiting_completions=[n])), small),
     st.just((MessageType.SET_STATE, pb.SetStateCommandMessage(key=b"", value=pb.Value()))),
     st.just((MessageType.CLEAR_ALL_STATE, pb.ClearAllStateCommandMessage())),
+    st.just((MessageType.APPEND_LIST, pb.AppendListCommandMessage(key=b"l", items=[b"", b"1"]))),
+    st.builds(
+        lambda count: (MessageType.TRIM_LIST, pb.TrimListCommandMessage(key=b"l", drop=count)), st.integers(0, 3)
+    ),
+    st.builds(
+        lambda start, number: (
+            MessageType.READ_LIST,
+            pb.ReadListCommandMessage(key=b"l", start=start, result_completion_id=number),
+        ),
+        st.sampled_from((-(2**63), -1, 0, 1, 2**63 - 1)),
+        st.integers(0, 4),
+    ),
     st.just((MessageType.OUTPUT, pb.OutputCommandMessage(failure=pb.Failure()))),
     st.just((MessageType.END, pb.EndMessage())),
 )

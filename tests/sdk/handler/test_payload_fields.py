@@ -10,6 +10,6 @@ def test_every_field_with_a_user_value_is_listed_for_codecs():
         (code, field.name)
         for code, message in COMMAND_MESSAGES.items()
         for field in message.DESCRIPTOR.fields
-        if field.message_type is pb.Value.DESCRIPTOR or field.name == "parameter"
+        if field.message_type is pb.Value.DESCRIPTOR or field.name in ("parameter", "items")
     }
     assert value_fields == {(code, name) for code, name in _PAYLOADS.items() if code in COMMAND_MESSAGES}

@@ -141,10 +141,16 @@ def _result(message: Any) -> str:
             return invocation_id
         case "state_keys":
             return _keys(message.state_keys.keys)
+        case "list_range":
+            return _list_range(message.list_range)
         case "void":
             return "done"
         case _:
             return "no result"
+
+
+def _list_range(found: pb.ListRange) -> str:
+    return f"{found.end - found.first:,} of {found.length:,} items" if found.end else f"length {found.length:,}"
 
 
 def _keys(keys: Any) -> str:
@@ -165,6 +171,16 @@ def _input(message: pb.InputCommandMessage) -> str:
 def _eager_state(message: pb.GetEagerStateCommandMessage) -> str:
     found = _result(message) if message.dropped_bytes or message.WhichOneof("result") == "value" else "not set"
     return f"{_key(message.key)} is {found}"
+
+
+def _append_list(message: pb.AppendListCommandMessage) -> str:
+    more = f" and {len(message.items) - 1:,} more" if len(message.items) > 1 else ""
+    return f"{_key(message.key)} += {format_payload(b''.join(message.items[:1]))}{more}"
+
+
+def _trim_list(message: pb.TrimListCommandMessage) -> str:
+    how = f"keep the last {message.keep:,}" if message.HasField("keep") else f"drop the oldest {message.drop:,}"
+    return f"{_key(message.key)}: {how}"
 
 
 def _complete_promise(message: pb.CompletePromiseCommandMessage) -> str:
@@ -238,6 +254,9 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.GET_INVOCATION_OUTPUT: _other_invocation,
     M.COMPLETE_AWAKEABLE: lambda m: f"{m.awakeable_id}: {_result(m)}",
     M.SET_ATTRIBUTES: _attributes,
+    M.APPEND_LIST: _append_list,
+    M.TRIM_LIST: _trim_list,
+    M.READ_LIST: lambda m: f"{_key(m.key)}[{m.start}:{m.stop if m.HasField('stop') else ''}]",
 }
 assert _COMMANDS.keys() == COMMAND_MESSAGES.keys(), "every command has a description"
 

@@ -16,6 +16,7 @@ from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, Comman
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import format_value, one_line, print_json, print_table, print_value, printable
 from holdfast_cluster.cli.common.target import body_bytes
+from holdfast_cluster.cli.data.list_items import read_list
 from holdfast_partition_processor.model.scope import BadScope, check, split, within
 
 if TYPE_CHECKING:
@@ -60,12 +61,17 @@ def state() -> None:
 @click.argument("key", required=False)
 @click.argument("name", required=False)
 @click.option(
-    "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of keys or names."
+    "--limit", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of keys, names or items."
 )
+@click.option("--list", "is_list", is_flag=True, help="NAME is a list, even if a value has the same name.")
 @scope_option
 @client_options
-def get(service: str, key: str | None, name: str | None, limit: int, scope: str, address: str, as_json: bool) -> None:
-    """Show state: all of KEY, one value by its NAME, or, without KEY, which keys of SERVICE have state.
+def get(
+    service: str, key: str | None, name: str | None, limit: int, is_list: bool, scope: str, address: str, as_json: bool
+) -> None:
+    """Show state: all of KEY, one value or list by its NAME, or, without KEY, which keys of SERVICE have state.
+
+    Of a long list, the newest items are shown.
 
     \b
     Examples:
@@ -73,21 +79,30 @@ def get(service: str, key: str | None, name: str | None, limit: int, scope: str,
       holdfast state get counter apples
       holdfast state get counter apples value
     """
+    if is_list and name is None:
+        raise CommandFailed("--list needs the NAME of a list", USAGE)
     with connect(address) as node:
         if key is None:
             _show_keys(_all_objects(node, service, "", limit), service, scope, as_json)
             return
-        found = _all_objects(node, service, within(scope, key), limit)
-    entries = {entry.name: entry.value for item in found for entry in item.entries}
+        found = [] if is_list else _all_objects(node, service, within(scope, key), limit)
+        entries = {entry.name: entry.value for item in found for entry in item.entries}
+        lists = {each.name: each for item in found for each in item.lists}
+        if name is not None and (is_list or (name in lists and name not in entries)):
+            _show_list(node, service, key, scope, name, limit, as_json)
+            return
     if name is not None:
-        _show_value(entries, service, key, name, as_json)
+        _show_value(entries, list(lists), service, key, name, as_json)
         return
     if as_json:
-        print_json({"service": service, "key": key, "state": {n: value_of(v) for n, v in entries.items()}})
+        summaries = {n: {"length": each.length, "size_bytes": each.size_bytes} for n, each in lists.items()}
+        values = {n: value_of(v) for n, v in entries.items()}
+        print_json({"service": service, "key": key, "state": values} | ({"lists": summaries} if lists else {}))
         return
     print_table(
         ["name", "value"],
-        [[n, one_line(format_value(v), VALUE_CHARACTERS_MAX)] for n, v in entries.items()],
+        [[n, one_line(format_value(v), VALUE_CHARACTERS_MAX)] for n, v in entries.items()]
+        + [[n, f"({_describe_list(each)})"] for n, each in lists.items()],
         empty=f"{service}/{key} has no state",
     )
 
@@ -130,30 +145,37 @@ def set_state(
 @click.argument("service")
 @click.argument("key")
 @click.argument("names", nargs=-1)
+@click.option("--list", "are_lists", is_flag=True, help="NAMES are lists, not values.")
 @scope_option
 @yes_option
 @dry_run_option
 @client_options
-def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool, address: str, as_json: bool) -> None:
+def clear(
+    service: str, key: str, names: tuple[str, ...], are_lists: bool, scope: str, yes: bool, address: str, as_json: bool
+) -> None:
     """Clear the state NAMES of one key, or, without NAMES, all of its state (asks for confirmation, unless --yes).
 
     \b
     Examples:
       holdfast state clear counter apples value
+      holdfast state clear chat ada --list messages
       holdfast state clear counter apples --yes
     """
     from holdfast_proto import admin_pb2
 
+    if are_lists and not names:
+        raise CommandFailed("--list needs the NAMES of lists", USAGE)
     if is_dry_run():
         with connect(address) as node:
-            _print_edit(node, "clear", service, key, scope, names, as_json)
+            _print_edit(node, "clear", service, key, scope, names, as_json, are_lists)
         return
     if not names and not yes:
         if as_json:
             raise CommandFailed("clearing all state of a key with --json needs --yes", USAGE)
         if not click.confirm(f"Clear all state of {service}/{key}?", err=True):
             raise CommandFailed("nothing was cleared", FAILED)
-    request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), clear=names, replace=not names)
+    request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), replace=not names)
+    (request.clear_lists if are_lists else request.clear).extend(names)
     with connect(address) as node:
         node.rpc(node.admin.EditState, request)
     cleared = ", ".join(names) or "all state"
@@ -165,15 +187,29 @@ def clear(service: str, key: str, names: tuple[str, ...], scope: str, yes: bool,
 
 
 def _print_edit(
-    node: Connection, verb: str, service: str, key: str, scope: str, names: tuple[str, ...], as_json: bool
+    node: Connection,
+    verb: str,
+    service: str,
+    key: str,
+    scope: str,
+    names: tuple[str, ...],
+    as_json: bool,
+    are_lists: bool = False,
 ) -> None:
     """Print what an edit would change, with the current values."""
     objects = _all_objects(node, service, within(scope, key), NAMES_MAX)
     found = {entry.name: entry.value for item in objects for entry in item.entries}
-    now = {name: found.get(name) for name in names or found}
+    lists = {each.name: _describe_list(each) for item in objects for each in item.lists}
+    for name in names:
+        if (name in lists) != (name in found) and (name in lists) != are_lists:
+            problem = "a value, not a list" if are_lists else "a list, which can only be cleared, with --list"
+            raise CommandFailed(f"state {name!r} is {problem}", USAGE)
+    now = {} if are_lists else {name: found.get(name) for name in names or found}
+    if names:
+        lists = {name: lists.get(name, "empty") for name in names if are_lists}
     descriptions = [
         f"{n} ({'not set' if v is None else one_line(format_value(v), VALUE_CHARACTERS_MAX)})" for n, v in now.items()
-    ]
+    ] + [f"{name} ({text})" for name, text in lists.items()]
     values = {name: None if value is None else value_of(value) for name, value in now.items()}
     print_dry_run(
         f"{verb} {', '.join(descriptions) or 'nothing'} of {service}/{key}",
@@ -181,6 +217,7 @@ def _print_edit(
         service=service,
         key=key,
         now=values,
+        **({"lists": list(lists)} if lists else {}),
     )
 
 
@@ -206,7 +243,10 @@ def _all_objects(node: Connection, service: str, key: str, limit: int) -> list[a
 
 def _show_keys(objects: list[admin_pb2.ObjectState], service: str, scope: str, as_json: bool) -> None:
     """Print the keys in ``scope``, or in all scopes if it is empty."""
-    found = [(*split(item.key), [entry.name for entry in item.entries]) for item in objects]
+    found = [
+        (*split(item.key), [each.name for each in item.entries] + [each.name for each in item.lists])
+        for item in objects
+    ]
     found = [item for item in found if not scope or item[0] == scope]
     if as_json:
         keys = [
@@ -220,9 +260,40 @@ def _show_keys(objects: list[admin_pb2.ObjectState], service: str, scope: str, a
     print_table(["key", "names", "scope"][:columns], rows, empty=f"no key of {service} has state")
 
 
-def _show_value(entries: dict[str, bytes], service: str, key: str, name: str, as_json: bool) -> None:
+def _describe_list(summary: admin_pb2.StateListSummary) -> str:
+    return f"a list of {summary.length:,} item{'s' * (summary.length != 1)}, {summary.size_bytes:,} bytes"
+
+
+def _show_list(node: Connection, service: str, key: str, scope: str, name: str, limit: int, as_json: bool) -> None:
+    """Print the newest ``limit`` items of a list, with their indexes."""
+    from holdfast_proto import admin_pb2
+
+    stored_key = within(scope, key)
+    head = node.rpc(
+        node.admin.ReadList, admin_pb2.ReadListRequest(service=service, key=stored_key, name=name, page_size=1)
+    )
+    length, start = head.end - head.first, max(head.first, head.end - limit)
+    if not length:
+        raise CommandFailed(f"{service}/{key} has no list {name!r}", NOT_FOUND)
+    items = list(read_list(node, service, stored_key, name, start, head.end, head.created))
+    if len(items) < head.end - start:
+        raise CommandFailed(f"items of the list {name!r} were removed while it was read; try again", FAILED)
+    if length > limit:
+        click.echo(f"the list has {length:,} items; --limit {limit} shows the newest", err=True)
+    if as_json:
+        values = [value_of(item) for item in items]
+        print_json({"service": service, "key": key, "name": name, "length": length, "items": values})
+        return
+    numbered = enumerate(items, start - head.first)
+    print_table(
+        ["index>", "item"],
+        [[str(index), one_line(format_value(item), VALUE_CHARACTERS_MAX)] for index, item in numbered],
+    )
+
+
+def _show_value(entries: dict[str, bytes], lists: list[str], service: str, key: str, name: str, as_json: bool) -> None:
     if name not in entries:
-        known = f"it has {', '.join(list(entries)[:10])}" if entries else "it has no state"
+        known = f"it has {', '.join([*entries, *lists][:10])}" if entries or lists else "it has no state"
         raise CommandFailed(f"{service}/{key} has no state {name!r}; {known}", NOT_FOUND)
     if as_json:
         print_json({"service": service, "key": key, "name": name, "value": value_of(entries[name])})

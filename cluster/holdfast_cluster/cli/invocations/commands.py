@@ -33,6 +33,7 @@ from holdfast_cluster.cli.common.selection import (
 )
 from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result
+from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
@@ -162,7 +163,7 @@ def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: boo
       holdfast invocations replay inv_1... shop.app:services --pdb
     """
     with connect(address) as node:
-        detail = read_detail(node, invocation_id, whole=True)
+        detail = add_list_items(node, read_detail(node, invocation_id, whole=True))
     raise SystemExit(replay_in_app(detail, app, "json" if as_json else "pdb" if debug else "text"))
 
 
@@ -190,7 +191,8 @@ def check(app: str, limit: int, address: str, as_json: bool, **filters: object) 
         selection = replace(selection, statuses=bulk_actions.PAUSE.statuses + bulk_actions.RESUME.statuses)
     with connect(address) as node:
         found, more = newest(node, selection, limit)
-        checked = list(check_in_app((read_detail(node, item.id, whole=True) for item in found), app))
+        details = (add_list_items(node, read_detail(node, item.id, whole=True)) for item in found)
+        checked = list(check_in_app(details, app))
     show_check(checked, more, as_json)
 
 

@@ -46,6 +46,8 @@ def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str
     ``callee`` returns the id of the invocation that a call has started.
     """
     kind = type_name(code).partition(": ")[2]
+    if code == M.READ_LIST_COMPLETION:
+        return None
     try:
         if not is_command(code):
             return _text({"Notification": _notification(code, kind, pb.Notification.FromString(body))})
@@ -69,7 +71,7 @@ FULL_ENTRY_BYTES_MAX = 1024 * 1024
 def full_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
     """Return an entry with its payloads. Like `lite_json`, but also None if it exceeds FULL_ENTRY_BYTES_MAX."""
     kind = type_name(code).partition(": ")[2]
-    if len(body) > FULL_ENTRY_BYTES_MAX:
+    if len(body) > FULL_ENTRY_BYTES_MAX or code == M.READ_LIST_COMPLETION:
         return None
     try:
         if not is_command(code):

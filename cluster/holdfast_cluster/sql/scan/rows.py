@@ -32,6 +32,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
@@ -675,6 +676,15 @@ ROWS: dict[str, SqlTable] = {
             "value": lambda _, row: t.state_value(row[3]),
             "value_utf8": lambda _, row: _utf8(t.state_value(row[3])),
             "value_length": lambda _, row: len(t.state_value(row[3]) or b""),
+        },
+    ),
+    "state_lists": SqlTable(
+        lambda *arguments: (found for found in _by_object(t.LISTS)(*arguments) if found[1][3].length),
+        _OBJECT
+        | {
+            "key": lambda _, row: row[2].decode(errors="backslashreplace"),
+            "length": lambda _, row: row[3].length,
+            "size_bytes": lambda part, row: lists.size(part.view, t.object_group(*row[:2]), row[2], row[3]),
         },
     ),
     "sys_promise": SqlTable(

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
@@ -50,6 +50,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     raw = HEADER.pack(MessageType.INPUT, 0, len(body)) + body
     if update.sleeps:
         lifecycle.drop_sleeps(context, update)
+    if update.row.list_bytes:
+        list_reads.release(context, update)
     large_reads.purge(context, update)
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
@@ -64,6 +66,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
         awakeables=message.awakeables,
         commands=1,
         failed_steps=(),
+        list_bytes=0,
     )
     update.length, update.bytes, update.commands = 1, len(raw), 1
     update.completed_max = update.output_index = 0

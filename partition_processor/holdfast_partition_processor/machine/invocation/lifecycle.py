@@ -19,7 +19,7 @@ from holdfast_partition_processor.machine.invocation import retention, step_fail
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
@@ -351,6 +351,8 @@ def finish(
         context.respond(sink, value, failure)
     if row.status is not Status.INVOKED or update.sleeps > 0:
         _drop_pending(context, update)
+    if row.list_bytes:
+        list_reads.release(context, update)
     if retention.is_retained(row):
         large_reads.drop_values(context, update)
         update.save(

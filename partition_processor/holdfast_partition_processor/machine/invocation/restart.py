@@ -28,7 +28,7 @@ from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
 from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
 from holdfast_partition_processor.machine.journal.validation import RULES
@@ -101,6 +101,10 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
     if dropped is not None and dropped <= command.keep_through:
         what = f"entry {dropped} read a large state value, which is not retained after the invocation completes"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
+    deleted = list_reads.first_deleted(context, old, command.keep_through) if row.list_bytes else None
+    if deleted is not None:
+        what = f"entry {deleted} read items that have been removed from their list since"
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
     same_key = command.new_id[:PARTITION_KEY_BYTES] == row.id[:PARTITION_KEY_BYTES]
     if not same_key or len(command.new_id) != len(row.id) or load(context, command.new_id) is not None:
         return Outcome.INVALID, "new_id is already in use, or has a different partition key"
@@ -145,6 +149,8 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
     new.bytes = len(input_frame.raw)
     if command.keep_through:
         _copy_entries(context, old, new, command.keep_through, dict(command.calls))
+        if row.list_bytes:
+            list_reads.pin_copied(context, new)
     return new
 
 

@@ -23,6 +23,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -120,6 +121,7 @@ def purge_object(context: ApplyContext, update: InvocationUpdate) -> None:
 def _delete_object(context: ApplyContext, group: bytes) -> None:
     """Delete an object's state and promises. Handlers that wait for a promise fail, rather than wait for ever."""
     context.storage.delete_group(t.STATE, group)
+    lists.clear_all(context.storage, group)
     for _, promise in list(context.storage.scan(t.PROMISES, group)):
         for sink in promise.waiting:
             context.respond(sink, None, WORKFLOW_PURGED)

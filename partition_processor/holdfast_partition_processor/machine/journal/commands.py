@@ -17,9 +17,10 @@ from google.protobuf.message import Message
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key, failure_of
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
+from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
@@ -161,6 +162,16 @@ def _clear_state(context: ApplyContext, update: InvocationUpdate, message: pb.Cl
 
 def _clear_all_state(context: ApplyContext, update: InvocationUpdate, message: Message) -> None:
     context.storage.delete_group(t.STATE, update.object)
+    lists.clear_all(context.storage, update.object)
+
+
+def _append_list(context: ApplyContext, update: InvocationUpdate, message: pb.AppendListCommandMessage) -> None:
+    lists.append(context.storage, update.object, message.key, message.items[:], context.index)
+
+
+def _trim_list(context: ApplyContext, update: InvocationUpdate, message: pb.TrimListCommandMessage) -> None:
+    keep = message.keep if message.HasField("keep") else None
+    lists.trim(context.storage, update.object, message.key, drop=message.drop, keep=keep)
 
 
 # ------------------------------------------------------------ promises of a workflow key: each is completed once
@@ -323,6 +334,9 @@ _EFFECTS: Mapping[int, Effect | None] = {
     M.CLEAR_STATE: _clear_state,
     M.CLEAR_ALL_STATE: _clear_all_state,
     M.GET_LAZY_STATE_KEYS: _get_state_keys,
+    M.APPEND_LIST: _append_list,
+    M.TRIM_LIST: _trim_list,
+    M.READ_LIST: list_reads.read,
     M.GET_PROMISE: _get_promise,
     M.PEEK_PROMISE: _peek_promise,
     M.COMPLETE_PROMISE: _complete_promise,

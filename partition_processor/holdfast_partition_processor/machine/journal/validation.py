@@ -37,7 +37,7 @@ from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, completion_fields
@@ -80,6 +80,18 @@ def _check_result(name: str, message: Any) -> None:
 def _check_state_key(name: str, message: Any) -> None:
     if len(message.key) > STATE_KEY_BYTES_MAX:
         check_length(name, "the state key", len(message.key), STATE_KEY_BYTES_MAX)
+
+
+def _check_append(name: str, message: pb.AppendListCommandMessage) -> None:
+    _check_state_key(name, message)
+    if not 1 <= len(message.items) <= APPENDED_ITEMS_MAX:
+        raise InvalidFrame(f"{name}: it has {len(message.items)} items, allowed are 1 to {APPENDED_ITEMS_MAX}")
+
+
+def _check_trim(name: str, message: pb.TrimListCommandMessage) -> None:
+    _check_state_key(name, message)
+    if message.WhichOneof("count") is None:
+        raise InvalidFrame(f"{name}: neither drop nor keep is set")
 
 
 def _check_promise_name(name: str, message: Any) -> None:
@@ -223,6 +235,9 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.GET_INVOCATION_OUTPUT: (attached_id, _EVERY_HANDLER),
     M.COMPLETE_AWAKEABLE: (_check_complete_awakeable, _EVERY_HANDLER),
     M.SET_ATTRIBUTES: (attributes.check, _EVERY_HANDLER),
+    M.APPEND_LIST: (_check_append, _WRITERS),
+    M.TRIM_LIST: (_check_trim, _WRITERS),
+    M.READ_LIST: (_check_state_key, _KEYED),
 }
 """For each journal command, the check of its message and the handlers that may send it."""
 assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"

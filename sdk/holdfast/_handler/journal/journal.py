@@ -65,6 +65,7 @@ _DEFERRABLE = frozenset(
     (
         *(MessageType.RUN, MessageType.SET_STATE, MessageType.CLEAR_STATE, MessageType.CLEAR_ALL_STATE),
         *(MessageType.GET_EAGER_STATE, MessageType.GET_EAGER_STATE_KEYS, MessageType.SET_ATTRIBUTES),
+        *(MessageType.APPEND_LIST, MessageType.TRIM_LIST),
     )
 )
 """Commands that affect only this invocation, so that they may be held for a step's result."""
@@ -93,6 +94,7 @@ class Journal:
     __slots__ = (
         "_awakeables",
         "_completed",
+        "_list_items",
         "_next_completion_id",
         "_patches",
         "_position",
@@ -146,6 +148,7 @@ class Journal:
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
+        self._list_items: dict[int, list[bytes]] | None = None  # by the completion id of their read
         self.signals: Signals | None = None
         """None until a signal arrives, or the handler asks for one."""
         self._next_completion_id = 1
@@ -184,6 +187,16 @@ class Journal:
         if number not in self.proposed:
             raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending")
         self.notifications.append((number, self.proposed.pop(number)))
+
+    def receive_list_items(self, body: bytes) -> None:
+        """Keep the items in a ListItems frame for the result of their read, which follows. Raises DecodeError."""
+        message = ep.ListItems.FromString(body)
+        if self._list_items is None:
+            self._list_items = {}
+        self._list_items.setdefault(message.completion_id, []).extend(message.values)
+
+    def take_list_items(self, completion_id: int) -> list[bytes]:
+        return [] if self._list_items is None else self._list_items.pop(completion_id, [])
 
     def deliver_next(self) -> None:
         """Hand the first of `notifications` to its waiter."""
@@ -382,7 +395,7 @@ class Journal:
         next garbage collection.
         """
         self.closed = True
-        self.signals = None
+        self.signals = self._list_items = None
         self._waiting.clear()
         self.proposed.clear()
         self.notifications.clear()

@@ -33,6 +33,9 @@ _NAMES = {
     M.GET_INVOCATION_OUTPUT: "get output",
     M.COMPLETE_AWAKEABLE: "complete awakeable",
     M.SET_ATTRIBUTES: "set attributes",
+    M.APPEND_LIST: "append to list",
+    M.TRIM_LIST: "trim list",
+    M.READ_LIST: "read list",
 }
 assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
 PATCHED = "patched "

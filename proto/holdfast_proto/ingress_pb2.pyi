@@ -506,6 +506,60 @@ class StreamPart(_message.Message):
 Global___StreamPart: _TypeAlias = StreamPart  # noqa: Y015
 
 @_typing.final
+class StreamUrlRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INVOCATION_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_MS_FIELD_NUMBER: _builtins.int
+    expires_in_ms: _builtins.int
+    """from one second to one day; 15 minutes if absent"""
+    @_builtins.property
+    def invocation(self) -> Global___AttachRequest: ...
+    def __init__(
+        self,
+        *,
+        invocation: Global___AttachRequest | None = ...,
+        expires_in_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_in_ms", b"_expires_in_ms", "expires_in_ms", b"expires_in_ms", "invocation", b"invocation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_in_ms", b"_expires_in_ms", "expires_in_ms", b"expires_in_ms", "invocation", b"invocation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_in_ms: _TypeAlias = _typing.Literal["expires_in_ms"]  # noqa: Y015
+    _WhichOneofArgType__expires_in_ms: _TypeAlias = _typing.Literal["_expires_in_ms", b"_expires_in_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_in_ms) -> _WhichOneofReturnType__expires_in_ms | None: ...
+
+Global___StreamUrlRequest: _TypeAlias = StreamUrlRequest  # noqa: Y015
+
+@_typing.final
+class StreamUrl(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """at the address on which the node that was asked listens"""
+    path: _builtins.str
+    """the path and the query of the URL, which are valid on every node"""
+    expires_at_ms: _builtins.int
+    """0 on a node without tokens, where the URL has no signature"""
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        path: _builtins.str = ...,
+        expires_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at_ms", b"expires_at_ms", "path", b"path", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StreamUrl: _TypeAlias = StreamUrl  # noqa: Y015
+
+@_typing.final
 class ResolveAwakeableRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

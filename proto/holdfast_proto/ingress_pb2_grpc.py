@@ -69,6 +69,11 @@ class IngressStub(object):
                 request_serializer=holdfast__proto_dot_ingress__pb2.StreamRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_ingress__pb2.StreamBatch.FromString,
                 _registered_method=True)
+        self.SignStreamUrl = channel.unary_unary(
+                '/holdfast.ingress.v1.Ingress/SignStreamUrl',
+                request_serializer=holdfast__proto_dot_ingress__pb2.StreamUrlRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_ingress__pb2.StreamUrl.FromString,
+                _registered_method=True)
         self.ResolveAwakeable = channel.unary_unary(
                 '/holdfast.ingress.v1.Ingress/ResolveAwakeable',
                 request_serializer=holdfast__proto_dot_ingress__pb2.ResolveAwakeableRequest.SerializeToString,
@@ -144,6 +149,13 @@ class IngressServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SignStreamUrl(self, request, context):
+        """Return a short-lived URL of the HTTP ingress with which a browser reads one invocation's stream without a token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ResolveAwakeable(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -207,6 +219,11 @@ def add_IngressServicer_to_server(servicer, server):
                     servicer.Stream,
                     request_deserializer=holdfast__proto_dot_ingress__pb2.StreamRequest.FromString,
                     response_serializer=holdfast__proto_dot_ingress__pb2.StreamBatch.SerializeToString,
+            ),
+            'SignStreamUrl': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignStreamUrl,
+                    request_deserializer=holdfast__proto_dot_ingress__pb2.StreamUrlRequest.FromString,
+                    response_serializer=holdfast__proto_dot_ingress__pb2.StreamUrl.SerializeToString,
             ),
             'ResolveAwakeable': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveAwakeable,
@@ -418,6 +435,33 @@ class Ingress(object):
             '/holdfast.ingress.v1.Ingress/Stream',
             holdfast__proto_dot_ingress__pb2.StreamRequest.SerializeToString,
             holdfast__proto_dot_ingress__pb2.StreamBatch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignStreamUrl(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.ingress.v1.Ingress/SignStreamUrl',
+            holdfast__proto_dot_ingress__pb2.StreamUrlRequest.SerializeToString,
+            holdfast__proto_dot_ingress__pb2.StreamUrl.FromString,
             options,
             channel_credentials,
             insecure,

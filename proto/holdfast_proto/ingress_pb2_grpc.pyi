@@ -53,6 +53,8 @@ class IngressStub:
     """Return the result of an invocation without waiting."""
     Stream: _grpc.UnaryStreamMultiCallable[_ingress_pb2.StreamRequest, _ingress_pb2.StreamBatch]
     """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
+    SignStreamUrl: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.StreamUrlRequest, _ingress_pb2.StreamUrl]
+    """Return a short-lived URL of the HTTP ingress with which a browser reads one invocation's stream without a token."""
     ResolveAwakeable: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.ResolveAwakeableRequest, _ingress_pb2.CompletionResponse]
     RejectAwakeable: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]
     Signal: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]
@@ -79,6 +81,8 @@ class IngressAsyncStub(IngressStub):
     """Return the result of an invocation without waiting."""
     Stream: _aio.UnaryStreamMultiCallable[_ingress_pb2.StreamRequest, _ingress_pb2.StreamBatch]  # type: ignore[assignment]
     """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
+    SignStreamUrl: _aio.UnaryUnaryMultiCallable[_ingress_pb2.StreamUrlRequest, _ingress_pb2.StreamUrl]  # type: ignore[assignment]
+    """Return a short-lived URL of the HTTP ingress with which a browser reads one invocation's stream without a token."""
     ResolveAwakeable: _aio.UnaryUnaryMultiCallable[_ingress_pb2.ResolveAwakeableRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     RejectAwakeable: _aio.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     Signal: _aio.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
@@ -144,6 +148,14 @@ class IngressServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_ingress_pb2.StreamBatch], _abc.AsyncIterator[_ingress_pb2.StreamBatch]]:
         """Read the items that an invocation emits, from any offset, while it runs or later. The last message has its result."""
+
+    @_abc_1.abstractmethod
+    def SignStreamUrl(
+        self,
+        request: _ingress_pb2.StreamUrlRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ingress_pb2.StreamUrl, _abc.Awaitable[_ingress_pb2.StreamUrl]]:
+        """Return a short-lived URL of the HTTP ingress with which a browser reads one invocation's stream without a token."""
 
     @_abc_1.abstractmethod
     def ResolveAwakeable(

@@ -33,6 +33,7 @@ PATH = {"form": "path"}
 HOST = {"form": "host"}
 ADDRESS = {"form": "address"}
 MEMBERS = {"form": "members"}
+ORIGINS = {"form": "origins"}
 BACKUP_URL = {"form": "backup url"}
 """Marks for strings with a structure, which `loading` validates and normalizes."""
 
@@ -179,6 +180,14 @@ class IngressConfig(Section, frozen=True):
         int,
         Meta(ge=1, le=1_000_000, description="Concurrent requests in one InvokeStream or Ingest; then reading pauses."),
     ] = 4_096
+    allowed_origins: Annotated[
+        str,
+        Meta(
+            extra=ORIGINS,
+            description="The origins of the web pages that may use the HTTP ingress (CORS), such as "
+            "https://shop.example.com, separated by commas; * for all, or none. Other pages get a 403.",
+        ),
+    ] = "*"
 
 
 class ClusterConfig(Section, frozen=True):

@@ -17,6 +17,7 @@ import msgspec
 
 from holdfast_cluster.config.backup_url import tidy_backup_url
 from holdfast_cluster.config.config import Config, Section
+from holdfast_cluster.config.origins import normalize_origins
 from holdfast_cluster.config.rules import normalize_members, refused
 from holdfast_proto import text
 from holdfast_proto.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size, plain_digits
@@ -178,8 +179,8 @@ _CHOICE_ALIASES = {"warn": "warning"}
 
 def _plain(key: Key, value: object) -> object:
     """Convert a string or a typed TOML value to the setting's type. Raises BadQuantity or Unreadable."""
-    if key.form == "members" and isinstance(value, list):
-        return normalize_members(",".join(map(str, value)))
+    if key.form in ("members", "origins") and isinstance(value, list):
+        return _FORMS[key.form](",".join(map(str, value)))
     if isinstance(value, time):
         value = str(value)  # TOML parses an unquoted 00:15:00 as a time.
     if not isinstance(value, str):
@@ -212,6 +213,7 @@ _FORMS = {
     "host": text.host_name,
     "address": text.host_port,
     "members": normalize_members,
+    "origins": normalize_origins,
     "backup url": tidy_backup_url,
 }
 

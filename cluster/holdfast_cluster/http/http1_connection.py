@@ -31,6 +31,7 @@ from holdfast_cluster.http.message import (
     Request,
     Responder,
     error_body,
+    loggable,
     screen,
 )
 from holdfast_cluster.http.server_state import ServerState
@@ -465,7 +466,7 @@ class Http1Connection(asyncio.Protocol):
             self._failed(request.target, responder)
 
     def _failed(self, target: bytes, responder: OrderedResponder) -> None:
-        logger.exception("%s: handling %r failed", self.server.name, target[:200])
+        logger.exception("%s: handling %r failed", self.server.name, loggable(target))
         if responder.response is None and responder in self._outstanding:
             responder.refuse(500, INTERNAL_ERROR)
 

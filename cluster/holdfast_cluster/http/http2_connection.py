@@ -21,6 +21,7 @@ from holdfast_cluster.http.message import (
     Refused,
     Request,
     Responder,
+    loggable,
     screen,
 )
 from holdfast_cluster.http.server_state import ServerState
@@ -316,7 +317,7 @@ class Http2Connection(Http2Protocol):
             if head is None or head.fast_path is None or len(body) != head.length or not head.fast_path(body, request):
                 self.server.handler(message, request)
         except Exception:  # a bug met by one request must not end the connection of the others
-            logger.exception("%s: handling %r failed", self.server.name, message.target[:200])
+            logger.exception("%s: handling %r failed", self.server.name, loggable(message.target))
             if request.is_open:
                 request.refuse(500, INTERNAL_ERROR)
 

@@ -144,6 +144,11 @@ def is_cross_origin(request: Request) -> bool:
     return origin is not None and origin.partition(b"://")[2] != headers.get(b"host")
 
 
+def loggable(target: bytes) -> bytes:
+    """Return a request's target without its query, which may hold a signature."""
+    return target.partition(b"?")[0][:200]
+
+
 def status_line(status: int) -> bytes:
     return f"HTTP/1.1 {status} {_PHRASES.get(status, 'Status')}\r\n".encode()
 

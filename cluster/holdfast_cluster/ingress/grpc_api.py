@@ -24,9 +24,11 @@ from holdfast_cluster.ingress.ingestion import IngestStream
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import read_stream
+from holdfast_cluster.ingress.stream_urls import StreamUrls
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, TimedOut, Unregistered, bad_request
 from holdfast_cluster.routing.messages import Want
-from holdfast_cluster.security.guards import OPERATOR_METADATA
+from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.guards import OPERATOR_METADATA, grpc_caller
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
@@ -49,6 +51,8 @@ RETRY_AFTER_METADATA = "retry-after"
 
 STATUS = {
     400: grpc.StatusCode.INVALID_ARGUMENT,
+    401: grpc.StatusCode.UNAUTHENTICATED,
+    403: grpc.StatusCode.PERMISSION_DENIED,
     404: grpc.StatusCode.NOT_FOUND,
     409: grpc.StatusCode.ALREADY_EXISTS,
     413: grpc.StatusCode.INVALID_ARGUMENT,
@@ -65,8 +69,9 @@ A = TypeVar("A")
 class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     """Implements the RPCs of ingress.proto by translating them to calls of `Ingress`."""
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: Ingress, urls: StreamUrls | None = None) -> None:
         self._ingress = ingress
+        self._urls = urls or StreamUrls(ingress)
         self._streams: set[_InvokeStream | IngestStream] = set()
         self._closing = False
 
@@ -79,7 +84,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Invoke(self, request: pb.InvokeRequest, context: Context) -> pb.InvokeResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
             call = FutureCall(self._ingress, future)
-            _start_call(self._ingress, call, request)
+            _start_call(self._ingress, call, request, grpc_caller())
             return call
 
         _take_trace(request, context)
@@ -89,7 +94,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
         def start(future: asyncio.Future[pb.SendResponse]) -> FutureSend:
             sent = FutureSend(self._ingress, future)
             wanted = request.request
-            callee = _callee(self._ingress, wanted)
+            callee = _callee(self._ingress, wanted, grpc_caller())
             headers, content_type, key = _details(wanted, callee)
             delay_ms = request.delay_ms
             if request.execute_at_ms:
@@ -103,7 +108,8 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Attach(self, request: pb.AttachRequest, context: Context) -> pb.InvokeResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
             call = FutureCall(self._ingress, future)
-            self._ingress.attach(call, _invocation_id(self._ingress, request), as_operator=_is_operator(context))
+            invocation_id = _invocation_id(self._ingress, request)
+            self._ingress.attach(call, invocation_id, as_operator=_is_operator(context), caller=grpc_caller())
             return call
 
         return await _answer(self._ingress, context, start, announce=_wants_early_id(context))
@@ -111,7 +117,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def GetOutput(self, request: pb.AttachRequest, context: Context) -> pb.OutputResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
             call = FutureOutput(self._ingress, future)
-            self._ingress.attach(call, _invocation_id(self._ingress, request), Want.RESULT_NOW)
+            self._ingress.attach(call, _invocation_id(self._ingress, request), Want.RESULT_NOW, caller=grpc_caller())
             return call
 
         response = await _answer(self._ingress, context, start)
@@ -123,13 +129,22 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     ) -> None:
         try:
             invocation_id = _invocation_id(self._ingress, request.invocation)
-            async for page in read_stream(self._ingress, invocation_id, request.offset):
+            async for page in read_stream(self._ingress, invocation_id, request.offset, grpc_caller()):
                 parts = [pb.StreamPart(offset=part.offset, index=part.index, items=part.values) for part in page.parts]
                 ended = page.result
                 result = None if ended is None else _response(invocation_id, ended.value, ended.failure)
                 await context.write(pb.StreamBatch(parts=parts, result=result))
         except IngressError as error:
             await _abort(context, error)
+
+    async def SignStreamUrl(self, request: pb.StreamUrlRequest, context: Context) -> pb.StreamUrl:
+        lifetime_ms = request.expires_in_ms if request.HasField("expires_in_ms") else None
+        try:
+            invocation_id = _invocation_id(self._ingress, request.invocation)
+            issued = await self._urls.issue(invocation_id, lifetime_ms, grpc_caller())
+        except IngressError as error:
+            await _abort(context, error)
+        return pb.StreamUrl(url=issued.url, path=issued.path, expires_at_ms=issued.expires_ms)
 
     async def ResolveAwakeable(self, request: pb.ResolveAwakeableRequest, context: Context) -> pb.CompletionResponse:
         return await self._complete(context, request.awakeable_id, request.value, None)
@@ -145,7 +160,14 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             key = request.idempotency_key if request.HasField("idempotency_key") else None
             invocation_id = _invocation_id(self._ingress, request.invocation)
             self._ingress.signal(
-                signal, invocation_id, request.name, value, reason, key, as_operator=_is_operator(context)
+                signal,
+                invocation_id,
+                request.name,
+                value,
+                reason,
+                key,
+                grpc_caller(),
+                as_operator=_is_operator(context),
             )
             return signal
 
@@ -154,7 +176,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Cancel(self, request: pb.AttachRequest, context: Context) -> pb.CompletionResponse:
         def start(future: asyncio.Future[pb.CompletionResponse]) -> FutureSignal:
             signal = FutureSignal(self._ingress, future)
-            self._ingress.cancel(signal, _invocation_id(self._ingress, request))
+            self._ingress.cancel(signal, _invocation_id(self._ingress, request), grpc_caller())
             return signal
 
         return await _answer(self._ingress, context, start)
@@ -164,7 +186,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     ) -> pb.CompletionResponse:
         def start(future: asyncio.Future[pb.CompletionResponse]) -> FutureSignal:
             signal = FutureSignal(self._ingress, future)
-            self._ingress.complete_awakeable(signal, awakeable_id, value, reason)
+            self._ingress.complete_awakeable(signal, awakeable_id, value, reason, grpc_caller())
             return signal
 
         return await _answer(self._ingress, context, start)
@@ -174,7 +196,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     ) -> None:
         if self._closing:
             await _abort(context, IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS))
-        stream = _InvokeStream(self._ingress)
+        stream = _InvokeStream(self._ingress, grpc_caller())
         self._streams.add(stream)
         try:
             await stream.run(context)
@@ -184,7 +206,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Ingest(  # type: ignore[override]  # as InvokeStream
         self, request_iterator: AsyncIterator[pb.IngestBatch], context: Context
     ) -> None:
-        stream = IngestStream(self._ingress)
+        stream = IngestStream(self._ingress, grpc_caller())
         self._streams.add(stream)
         try:
             if self._closing:
@@ -199,8 +221,9 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
 class _InvokeStream:
     """One InvokeStream RPC, with its outstanding requests and the responses that wait to be written."""
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: Ingress, caller: Caller) -> None:
         self.ingress = ingress
+        self._caller = caller
         self._outstanding: set[StreamCall] = set()
         self._answers: list[pb.InvokeResponse] = []
         self._wake = asyncio.Event()
@@ -271,7 +294,7 @@ class _InvokeStream:
     def _submit(self, call: StreamCall, request: pb.InvokeRequest, may_catch_up: bool) -> None:
         try:
             try:
-                _start_call(self.ingress, call, request)
+                _start_call(self.ingress, call, request, self._caller)
             except Unregistered as error:
                 if not may_catch_up:
                     raise
@@ -430,17 +453,19 @@ async def _abort(context: Context, error: IngressError) -> NoReturn:
 # ---------------------------------------------------------------- requests and responses
 
 
-def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest) -> None:
+def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest, caller: Caller) -> None:
     """Start the call that ``request`` describes. Raises IngressError."""
-    callee = _callee(ingress, request)
+    callee = _callee(ingress, request, caller)
     headers, content_type, key = _details(request, callee)
     ingress.call(call, callee, headers, content_type, request.body, key)
 
 
-def _callee(ingress: Ingress, request: pb.InvokeRequest) -> Callee:
+def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Callee:
     target = request.target
     if not target.service or not target.handler:
         raise bad_request("target.service and target.handler must be set")
+    if caller.services is not None:
+        ingress.check_service(target.service, caller)
     return ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
 
 
@@ -460,9 +485,11 @@ def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:
         case "invocation_id":
             return parse_invocation_id(request.invocation_id)
         case "workflow":
+            ingress.check_service(request.workflow.workflow_name, grpc_caller())
             return ingress.invocation_of_workflow(request.workflow.workflow_name, request.workflow.workflow_key)
         case "idempotent_request":
             wanted = request.idempotent_request
+            ingress.check_service(wanted.service_name, grpc_caller())
             key = wanted.service_key if wanted.HasField("service_key") else None
             return ingress.invocation_of_key(wanted.service_name, key, wanted.handler_name, wanted.idempotency_key)
         case _:

@@ -15,9 +15,13 @@ for and that a client supplies by its id.
 
 from __future__ import annotations
 
+import asyncio
 import json
+import logging
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from email.utils import formatdate
+from functools import partial
 from typing import NamedTuple, assert_never
 
 import msgspec
@@ -26,6 +30,7 @@ from holdfast_cluster.http.message import (
     ANY_ORIGIN,
     CORS,
     ERROR_HEADERS,
+    INTERNAL_ERROR,
     JSON_TYPE,
     RESTATE_PATHS,
     Request,
@@ -45,8 +50,11 @@ from holdfast_cluster.ingress.payloads import (
 )
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
+from holdfast_cluster.ingress.stream_urls import StreamUrls
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.messages import Accepted, Answer, Want
+from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.guards import http_caller
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
 from holdfast_partition_processor.model import scope
@@ -54,6 +62,8 @@ from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 from holdfast_proto.text import Unreadable, json_bytes
+
+logger = logging.getLogger(__name__)
 
 PLANS_MAX = 10_000
 """Maximum number of cached plans; the cache is cleared when it is full, or when a deployment changes."""
@@ -117,8 +127,10 @@ class RepeatedCall:
 class IngressHttp:
     """The request handler of the ingress listener."""
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: Ingress, urls: StreamUrls | None = None) -> None:
         self._ingress = ingress
+        self._urls = urls or StreamUrls(ingress)
+        self._tasks: set[asyncio.Task[None]] = set()
         self._headers = InputHeaders()
         self._plans: dict[bytes, Plan] = {}
         self._plans_of: Catalog | None = None
@@ -127,6 +139,21 @@ class IngressHttp:
         if b"origin" in request.headers and request.target.startswith(RESTATE_PATHS):
             responder = OriginResponder(responder, request.headers[b"origin"])
         self._answer(request, responder, may_catch_up=True)
+
+    def serve_signed(self, request: Request, responder: Responder) -> None:
+        """Serve a request that has no token, if it is for a stream and its URL has a valid signature."""
+        try:
+            match routes.parse_route(request.method, request.target, self._ingress.is_keyed):
+                case routes.ReadStream(coordinates=routes.ById(invocation_id=text), offset=offset):
+                    invocation_id = parse_invocation_id(text)
+                    verify = partial(self._urls.verify, invocation_id, request.target.partition(b"?")[2])
+                    self._stream(invocation_id, offset, request, responder, verify)
+                case _:
+                    responder.refuse(401, "a signed URL is valid only for a stream")
+        except routes.RouteError as error:
+            responder.refuse(error.status, error.message)
+        except IngressError as error:
+            refuse(responder, error)
 
     def _answer(self, request: Request, responder: Responder, may_catch_up: bool) -> None:
         """Handle a request, and send any error as its response. With ``may_catch_up``, an unknown service is looked up
@@ -153,6 +180,8 @@ class IngressHttp:
             self._plans_of = catalog
         plan = self._plans.get(request.target)
         if plan is not None and request.method in routes.CALL_METHODS:
+            if request.caller is not None:
+                self._ingress.check_service(plan.callee.call.target.service, http_caller(request))
             self._start(plan, request, responder)
         elif request.method == b"OPTIONS":
             responder.respond(200, PREFLIGHT)
@@ -160,10 +189,11 @@ class IngressHttp:
             self._route(request, responder)
 
     def _route(self, request: Request, responder: Responder) -> None:
-        ingress = self._ingress
+        ingress, caller = self._ingress, http_caller(request)
         route = routes.parse_route(request.method, request.target, ingress.is_keyed)
         match route:
             case routes.CallRoute():
+                ingress.check_service(route.service, caller)
                 as_restate = route.long or ingress.uses_restate_sdk(route.service)
                 _check_scope(route.scope, route.limit_key)
                 key = None if route.key is None else scope.within(route.scope, route.key)
@@ -176,23 +206,31 @@ class IngressHttp:
                     self._plans[request.target] = plan
                 self._start(plan, request, responder)
             case routes.Find(mode=mode, coordinates=coordinates):
-                self._find(mode, coordinates or _coordinates(request.body), responder)
+                self._find(mode, coordinates or _coordinates(request.body), caller, responder)
             case routes.ReadStream(coordinates=coordinates, offset=offset):
-                self._stream(coordinates, offset, request, responder)
+                self._stream(self._named(coordinates, caller), offset, request, responder, partial(_known, caller))
+            case routes.SignStreamUrl():
+                if request.body.strip() not in (b"", b"{}"):
+                    raise bad_request("this route takes no body; give the lifetime as in ?expires_in=5m")
+                signing = self._sign(self._named(route.coordinates, caller), route.lifetime_ms, caller, responder)
+                task = asyncio.get_running_loop().create_task(signing)
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
             case routes.CompleteAwakeable(awakeable_id=awakeable_id, resolve=resolve):
                 signal = HttpSignal(ingress, responder)
                 value = self._value(request) if resolve else None
                 reason = None if resolve else _utf8(request.body, "the reason")
-                ingress.complete_awakeable(signal, awakeable_id, value, reason)
+                ingress.complete_awakeable(signal, awakeable_id, value, reason, caller)
                 responder.on_disconnect = signal.abandon
             case routes.Signal(name=name, reject=reject):
                 signal = HttpSignal(ingress, responder)
                 value = None if reject else self._value(request)
                 reason = _utf8(request.body, "the reason") if reject else None
-                ingress.signal(signal, self._named(route.coordinates), name, value, reason, _idempotency_key(request))
+                invocation_id = self._named(route.coordinates, caller)
+                ingress.signal(signal, invocation_id, name, value, reason, _idempotency_key(request), caller)
                 responder.on_disconnect = signal.abandon
             case routes.Health():
-                _health(ingress, responder)
+                _health(ingress, caller, responder)
             case _:
                 assert_never(route)
 
@@ -231,19 +269,39 @@ class IngressHttp:
             same = RepeatedCall(self._ingress, plan, forwarded, content_type)
             request.head.remember(same.take, len(body))
 
-    def _find(self, mode: routes.FindMode, coordinates: routes.Coordinates, responder: Responder) -> None:
+    def _find(
+        self, mode: routes.FindMode, coordinates: routes.Coordinates, caller: Caller, responder: Responder
+    ) -> None:
         """Serve a request for an existing invocation's result, status or id. Raises IngressError."""
         ingress = self._ingress
         pending = REQUEST_CLASSES[mode](ingress, responder)
         if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
+            if not caller.covers(coordinates.name):
+                raise IngressError(403, caller.not_covered(coordinates.name))
             ingress.check_public_workflow(coordinates.name)
             invocation_id = workflow_id(coordinates.name, coordinates.key)
         else:
-            invocation_id = self._named(coordinates)
-        ingress.attach(pending, invocation_id, WANTS[mode])
+            invocation_id = self._named(coordinates, caller)
+        ingress.attach(pending, invocation_id, WANTS[mode], caller=caller)
         responder.on_disconnect = pending.abandon
 
-    def _stream(self, coordinates: routes.Coordinates, offset: int, request: Request, responder: Responder) -> None:
+    async def _sign(self, invocation_id: bytes, lifetime_ms: int | None, caller: Caller, responder: Responder) -> None:
+        try:
+            issued = await self._urls.issue(invocation_id, lifetime_ms, caller)
+        except IngressError as error:
+            refuse(responder, error)
+        except Exception:
+            logger.exception("signing the URL of a stream failed")
+            responder.refuse(500, INTERNAL_ERROR)
+        else:
+            expires = _rfc3339(issued.expires_ms) if issued.expires_ms else None
+            answer = {"url": issued.url, "path": issued.path, "expiresAt": expires}
+            _respond_json(responder, 200, answer, b"cache-control: no-store\r\n")
+
+    def _stream(
+        self, invocation_id: bytes, offset: int, request: Request, responder: Responder,
+        authorize: Callable[[], Awaitable[Caller]],
+    ) -> None:  # fmt: skip
         """Serve an invocation's stream as server-sent events, resuming after Last-Event-ID. Raises IngressError."""
         last = request.headers.get(b"last-event-id", b"")
         if last == ENDED:
@@ -254,16 +312,18 @@ class IngressHttp:
                 raise bad_request(f"last-event-id {last[:40].decode('latin-1')!r} is not an event id of this stream")
             offset = int(last) + 1
         is_browser = b"text/event-stream" in request.headers.get(b"accept", b"")
-        EventStream(self._ingress, responder, self._named(coordinates), offset, is_browser)
+        EventStream(self._ingress, responder, invocation_id, offset, is_browser, authorize)
 
-    def _named(self, coordinates: routes.Coordinates) -> bytes:
+    def _named(self, coordinates: routes.Coordinates, caller: Caller) -> bytes:
         """Return the id of the invocation that the coordinates name. Raises IngressError."""
         match coordinates:
             case routes.ById(invocation_id=text):
                 return parse_invocation_id(text)
             case routes.ByWorkflow(name=name, key=key):
+                self._ingress.check_service(name, caller)
                 return self._ingress.invocation_of_workflow(name, key)
             case routes.ByIdempotencyKey():
+                self._ingress.check_service(coordinates.service, caller)
                 return self._ingress.invocation_of_key(
                     coordinates.service, coordinates.key, coordinates.handler, coordinates.idempotency_key,
                     may_be_empty=True,
@@ -445,11 +505,15 @@ def refuse(responder: Responder, error: IngressError, source: str = "") -> None:
     responder.respond(error.code, head, error_body(error.code, error.message, source))
 
 
-def _health(ingress: Ingress, responder: Responder) -> None:
+async def _known(caller: Caller) -> Caller:
+    return caller
+
+
+def _health(ingress: Ingress, caller: Caller, responder: Responder) -> None:
     if not ingress.ready:
         refuse(responder, ingress.not_ready())
         return
-    _respond_json(responder, 200, {"services": list(ingress.catalog.services)})
+    _respond_json(responder, 200, {"services": list(filter(caller.covers, ingress.catalog.services))})
 
 
 def _respond_json(responder: Responder, status: int, answer: object, headers: bytes = b"") -> None:

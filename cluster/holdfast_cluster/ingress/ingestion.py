@@ -26,6 +26,7 @@ import grpc.aio
 from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.payloads import of_grpc
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
+from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.leader.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
@@ -48,8 +49,10 @@ Context = grpc.aio.ServicerContext[Any, Any]
 class IngestStream:
     """One Ingest RPC, which carries the records of one producer."""
 
-    def __init__(self, ingress: Ingress) -> None:
+    def __init__(self, ingress: Ingress, caller: Caller) -> None:
         self._ingress = ingress
+        self._caller = caller
+        self._producer_name = ""
         self._producer = b""
         self._senders: dict[int, OrderedSender] = {}
         self._pending: dict[int, dict[int, tuple[Ingest, int]]] = {}
@@ -124,7 +127,7 @@ class IngestStream:
         key = sha256(name).digest()[:PRODUCER_BYTES]
         if self._producer not in (b"", key):
             raise bad_request(f"producer {producer!r} differs from the stream's first; a stream has one producer")
-        self._producer = key
+        self._producer, self._producer_name = key, producer
 
     def _is_full(self) -> bool:
         """Return whether the records in flight have reached the limit in number or in bytes."""
@@ -174,6 +177,8 @@ class IngestStream:
         IngressError.
         """
         target = record.target
+        if self._caller.services is not None:
+            self._check_restrictions(target.service)
         callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
@@ -184,6 +189,19 @@ class IngestStream:
             callee, of_grpc(headers.items()), content_type, record.body, partition_key, key, record.execute_at_ms
         )
         return partition, Ingest(self._producer, record.offset + 1, invoke)
+
+    def _check_restrictions(self, service: str) -> None:
+        """Raise IngressError unless a caller that is limited to services may send a record to this one.
+
+        Producers' names are shared by the cluster. Under the name of another service's producer, a record with a high
+        offset would make partitions drop that producer's records as duplicates.
+        """
+        self._ingress.check_service(service, self._caller)
+        if not self._caller.owns(self._producer_name, self._ingress.catalog.services):
+            example = f"{service}/{self._producer_name}"
+            raise IngressError(
+                403, f"with this token, a producer's name must start with its service, as in {example!r}"
+            )
 
     def _on_delivery_failed(self, partition: int) -> None:
         """End the stream if the partition has long had no leader, so that the client resends to another node. Otherwise

@@ -37,6 +37,7 @@ from holdfast_cluster.ingress.payloads import (
     secrets_allowed_by,
 )
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
+from holdfast_cluster.ingress.service_check import ServiceCheck
 from holdfast_cluster.ingress.spans import IngressTracing
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
@@ -51,6 +52,7 @@ from holdfast_cluster.routing.messages import (
     Want,
 )
 from holdfast_cluster.routing.router import Router
+from holdfast_cluster.security.caller import Caller
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
@@ -188,6 +190,18 @@ class Ingress:
         )  # fmt: skip
 
     # ------------------------------------------------------------ resolving names
+
+    def check_service(self, service: str, caller: Caller) -> None:
+        """Raise IngressError 403 or 404 if the caller is limited to services, and ``service`` is not one of them.
+
+        The usual 404 would suggest the names of other services.
+        """
+        if caller.services is None:
+            return
+        if not caller.covers(service):
+            raise IngressError(403, caller.not_covered(service))
+        if service not in self._catalog().services:
+            raise self._unknown(UnknownService(f"service {service[:80]!r} is not registered"))
 
     def callee(self, service: str, handler: str, key: str | None, as_restate: bool = False) -> Callee:
         """Resolve a handler, using a cache that lasts as long as the catalog. Raises IngressError 404 or 400."""
@@ -361,19 +375,20 @@ class Ingress:
         self.router.ask(request)
 
     def attach(
-        self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False
-    ) -> None:
+        self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False,
+        caller: Caller,
+    ) -> None:  # fmt: skip
         """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask(request, Attach(invocation_id, want, public_only=not as_operator))
+        self._ask_for(caller, request, Attach(invocation_id, want, public_only=not as_operator))
 
-    def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int) -> None:
+    def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int, caller: Caller) -> None:
         """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask(request, ReadStream(invocation_id, offset, public_only=True))
+        self._ask_for(caller, request, ReadStream(invocation_id, offset, public_only=True))
 
     def complete_awakeable(
-        self, request: SignalRequest, awakeable_id: str, value: bytes | None, reason: str | None
+        self, request: SignalRequest, awakeable_id: str, value: bytes | None, reason: str | None, caller: Caller
     ) -> None:
         """Resolve with ``value`` or reject with ``reason``. Raises IngressError."""
         try:
@@ -382,11 +397,11 @@ class Ingress:
             raise bad_request(str(error)) from None
         notification = self._with_outcome(pb.Notification(signal_id=signal), value, reason)
         self._prepare(request, invocation_id)
-        self._ask(request, Submit(NotifySignal(invocation_id, notification)))
+        self._ask_for(caller, request, Submit(NotifySignal(invocation_id, notification)))
 
     def signal(
         self, request: SignalRequest, invocation_id: bytes, name: str, value: bytes | None, reason: str | None,
-        idempotency_key: str | None, *, as_operator: bool = False,
+        idempotency_key: str | None, caller: Caller, *, as_operator: bool = False,
     ) -> None:  # fmt: skip
         """Send ``value``, or a failure for ``reason``, to an invocation that has not ended. Only an operator may signal
         a private one. Raises IngressError."""
@@ -399,14 +414,13 @@ class Ingress:
         # The id lets the next leader recognise the signal if it is sent again.
         sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
         self._prepare(request, invocation_id)
-        self._ask(
-            request, Submit(NotifySignal(invocation_id, notification, sent_id=sent_id), public_only=not as_operator)
-        )
+        signal = NotifySignal(invocation_id, notification, sent_id=sent_id)
+        self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
 
-    def cancel(self, request: SignalRequest, invocation_id: bytes) -> None:
+    def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask(request, Submit(Cancel(invocation_id)))
+        self._ask_for(caller, request, Submit(Cancel(invocation_id)))
 
     def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
         """Return the response content type of the deployment that ran the handler, or else of the latest one."""
@@ -485,6 +499,15 @@ class Ingress:
         request.question = question
         self._outstanding[request] = None
         self.router.ask(request)
+
+    def _ask_for(self, caller: Caller, request: IngressRequest, question: Question) -> None:
+        """Like `_ask`, for a question about an existing invocation, which must belong to the caller's services."""
+        if caller.services is None:
+            self._ask(request, question)
+        else:
+            request.question = question
+            self._outstanding[request] = None
+            ServiceCheck(self.router, request, caller).start()
 
     def _with_outcome(self, notification: pb.Notification, value: bytes | None, reason: str | None) -> bytes:
         """Return the encoded notification. Raises IngressError if it is too large to ever reach the app."""

@@ -104,6 +104,13 @@ class ReadStream(msgspec.Struct, frozen=True):
     offset: int = 0
 
 
+class SignStreamUrl(msgspec.Struct, frozen=True):
+    """A request for a URL with which a browser reads an invocation's stream. ``lifetime_ms`` is None by default."""
+
+    coordinates: Coordinates
+    lifetime_ms: int | None
+
+
 class CompleteAwakeable(msgspec.Struct, frozen=True):
     """A request that resolves an awakeable with the body or, if ``resolve`` is False, rejects it."""
 
@@ -123,7 +130,7 @@ class Health(msgspec.Struct, frozen=True):
     pass
 
 
-Route: TypeAlias = CallRoute | Find | ReadStream | CompleteAwakeable | Signal | Health
+Route: TypeAlias = CallRoute | Find | ReadStream | SignStreamUrl | CompleteAwakeable | Signal | Health
 IsKeyed = Callable[[str], bool]
 """Returns whether a service is a registered virtual object or workflow."""
 
@@ -187,6 +194,9 @@ def _own_route(method: bytes, segments: list[str], query: bytes) -> Route:
         case [*target, "signal", name] if target:
             _check_method(method, (b"POST",))
             return Signal(_coordinates(target, segments), name, reject=False)
+        case ["invocation" | "workflow", *_, "stream-url"]:
+            _check_method(method, (b"POST",))
+            return SignStreamUrl(_coordinates(segments[:-1], segments), _lifetime_ms(query))
         case ["stream", invocation_id]:
             return _stream(method, ById(invocation_id), query)
         case [*target, "stream"] if target:
@@ -201,6 +211,19 @@ def _stream(method: bytes, coordinates: Coordinates, query: bytes) -> ReadStream
     if not (offset.isascii() and offset.isdigit() and len(offset) < 19):
         raise RouteError(400, f"offset={offset[:40]}: expected the number of the first item to read")
     return ReadStream(coordinates, int(offset))
+
+
+def _lifetime_ms(query: bytes) -> int | None:
+    match parse_qsl(query.decode("latin-1"), keep_blank_values=True):
+        case []:
+            return None
+        case [("expires_in", value)]:
+            try:
+                return parse_duration(value)
+            except BadQuantity as error:
+                raise RouteError(400, f"expires_in: {error}") from None
+        case _:
+            raise RouteError(400, "the only parameter of this route is expires_in, as in ?expires_in=5m")
 
 
 def _in_scope(

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from holdfast_cluster.http.message import CORS, Responder, error_body
 from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.routing.messages import Answer, Result, StreamRead
+from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_partition_processor.model.stream import StreamPart
 from holdfast_proto.identifiers import encode_invocation_id
 
@@ -52,11 +53,11 @@ class _Page(IngressRequest):
             self.future.set_exception(error)
 
 
-async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int) -> AsyncIterator[StreamRead]:
+async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int, caller: Caller) -> AsyncIterator[StreamRead]:
     """Yield the stream's pages; the last one has the result. Nothing is held between pages. Raises IngressError."""
     while True:
         page = _Page(ingress)
-        ingress.read_stream(page, invocation_id, offset)
+        ingress.read_stream(page, invocation_id, offset, caller)
         try:
             answer = await page.future
         except TimedOut:
@@ -67,7 +68,7 @@ async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int) -> As
         yield answer
         if answer.result is not None:
             return
-        offset = answer.next
+        offset, caller = answer.next, ANYONE  # The first page has shown that the caller may read this stream.
 
 
 # ---------------------------------------------------------------- server-sent events
@@ -77,21 +78,25 @@ class EventStream:
     """Writes an invocation's stream as server-sent events, for a browser's EventSource or any other HTTP client."""
 
     def __init__(
-        self, ingress: Ingress, responder: Responder, invocation_id: bytes, offset: int, is_browser: bool
-    ) -> None:
+        self, ingress: Ingress, responder: Responder, invocation_id: bytes, offset: int, is_browser: bool,
+        authorize: Callable[[], Awaitable[Caller]],
+    ) -> None:  # fmt: skip
+        """``authorize`` returns the reader, or raises IngressError. Nothing is sent before it has done so."""
         self._responder = responder
         self._id = invocation_id
         self._is_browser = is_browser
         self._started = False
         self._loop = asyncio.get_running_loop()
-        self._silence = self._loop.call_later(UNKNOWN_SECONDS_MAX, self._write, b":\n\n")
-        task = self._loop.create_task(self._run(ingress, offset))
+        self._silence: asyncio.TimerHandle | None = None
+        task = self._loop.create_task(self._run(ingress, offset, authorize))
         responder.on_disconnect = lambda: _cancel(task)
 
-    async def _run(self, ingress: Ingress, offset: int) -> None:
+    async def _run(self, ingress: Ingress, offset: int, authorize: Callable[[], Awaitable[Caller]]) -> None:
         responder = self._responder
         try:
-            async for page in read_stream(ingress, self._id, offset):
+            caller = await authorize()
+            self._set_silence(UNKNOWN_SECONDS_MAX)
+            async for page in read_stream(ingress, self._id, offset, caller):
                 self._write(b"".join(map(_event, page.parts)) + (b"" if page.result is None else _end(page.result)))
                 while not responder.is_writable:
                     drained = self._loop.create_future()
@@ -104,7 +109,7 @@ class EventStream:
                     return
                 self._write(b"retry: 1000\n\n")  # On any status but 200, EventSource would stop reconnecting.
         finally:
-            self._silence.cancel()
+            self._set_silence(None)
         responder.end()  # If the final event is missing, the client reconnects to this node or another.
 
     def _write(self, events: bytes) -> None:
@@ -113,8 +118,13 @@ class EventStream:
             id_header = b"x-restate-id: %b\r\n" % encode_invocation_id(self._id).encode()
             self._responder.start(200, id_header + EVENTS_TYPE + CORS)
         self._responder.write(events)
-        self._silence.cancel()
-        self._silence = self._loop.call_later(SILENCE_SECONDS_MAX, self._write, b":\n\n")
+        self._set_silence(SILENCE_SECONDS_MAX)
+
+    def _set_silence(self, seconds: float | None) -> None:
+        """Send a comment unless something else is sent within ``seconds``; with None, send none."""
+        if self._silence is not None:
+            self._silence.cancel()
+        self._silence = None if seconds is None else self._loop.call_later(seconds, self._write, b":\n\n")
 
 
 def _cancel(task: asyncio.Task[None]) -> None:

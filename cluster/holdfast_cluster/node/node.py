@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
@@ -36,14 +37,17 @@ from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.backup.node_backup import NodeBackup
 from holdfast_cluster.config.config import GRPC_PORT, Config
+from holdfast_cluster.config.origins import parse_origins
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.http.message import HttpLimits
 from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.ingress.browsers import AllowedOrigins, SignedStreams
 from holdfast_cluster.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.ingress.spans import open_traces
+from holdfast_cluster.ingress.stream_urls import Signer, StreamUrls
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.metrics.history import History
@@ -164,9 +168,16 @@ class Node:
             catch_up=self.deployments.catch_up, tracing=tracing,
         )  # fmt: skip
         tokens = self.security.tokens
-        serve_calls = guard_http(IngressHttp(self.ingress), tokens, Permission.CALL)
-        self.http = HttpServer("ingress", serve_calls, _http_limits(config))
-        self.grpc_ingress = GrpcIngress(self.ingress)
+        signing_key = SigningKey(self)
+        signer = None if tokens is None else Signer(tokens, signing_key.get)
+        stream_urls = StreamUrls(self.ingress, lambda: self.ingress_url, signer)
+        ingress_http = IngressHttp(self.ingress, stream_urls)
+        serve_calls = guard_http(ingress_http, tokens, Permission.CALL, checks_services=True)
+        serve_ingress = serve_calls if tokens is None else SignedStreams(serve_calls, ingress_http)
+        if (origins := parse_origins(config.ingress.allowed_origins)) is not None:
+            serve_ingress = AllowedOrigins(serve_ingress, origins)
+        self.http = HttpServer("ingress", serve_ingress, _http_limits(config))
+        self.grpc_ingress = GrpcIngress(self.ingress, stream_urls)
         self.public_logs = PublicLogs(public_log_options(config))
         self.maintenance = ReplicaMaintenance(self)
         self.backup: NodeBackup | None = None
@@ -181,6 +192,7 @@ class Node:
         administration = AdminServicer(self)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
         administration.query = self.queries.answer
+        administration.internal_methods[SIGNING_KEY] = signing_key.serve
         administration.internal_methods[READ_ROWS] = self.queries.serve_rows
         administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.serve_newest
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older

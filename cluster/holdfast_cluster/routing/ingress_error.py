@@ -4,6 +4,8 @@
 code   meaning
 =====  ==========================================================================================
 400    the request is malformed, or breaks a rule of its handler
+401    the URL of a stream has expired, or its signature is not valid
+403    the token is limited to other services
 404    no such service, handler or invocation
 405    the method is not allowed
 409    the workflow was already invoked, or a signal was sent to an invocation that has ended

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 import msgspec
 
@@ -26,6 +26,14 @@ class Caller(msgspec.Struct, frozen=True):
 
     def covers(self, service: str) -> bool:
         return self.services is None or matches(self.services, service)
+
+    def owns(self, name: str, registered: Container[str]) -> bool:
+        """Return whether the caller may use a name that the whole cluster shares, such as a limit's or a producer's.
+
+        The names ``SERVICE`` and ``SERVICE/…`` belong to that service, and all others to none.
+        """
+        service = name.partition("/")[0]
+        return self.services is None or (service in registered and self.covers(service))
 
     def not_covered(self, service: str) -> str:
         """Return the refusal for a service that the caller has named. It does not reveal whether the service exists."""

@@ -50,11 +50,19 @@ INGRESS_PERMISSIONS: Mapping[str, Permission] = {
     "Attach": Permission.CALL,
     "GetOutput": Permission.CALL,
     "Stream": Permission.CALL,
+    "SignStreamUrl": Permission.CALL,
     "ResolveAwakeable": Permission.CALL,
     "RejectAwakeable": Permission.CALL,
     "Signal": Permission.CALL,
     "Cancel": Permission.OPERATE,
 }
+INGRESS_CHECKS_SERVICES = frozenset(
+    {
+        *("Invoke", "InvokeStream", "Send", "Ingest"),
+        *("Attach", "GetOutput", "Stream", "SignStreamUrl", "ResolveAwakeable", "RejectAwakeable", "Signal", "Cancel"),
+    }
+)
+"""The methods that check the services of a token that is limited to some. Any other method refuses such a token."""
 LOG_PERMISSIONS: Mapping[str, Permission] = {
     "Append": Permission.CALL,
     "AppendStream": Permission.CALL,

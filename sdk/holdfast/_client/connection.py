@@ -42,6 +42,10 @@ class Connection(Protocol):
         """Yield an invocation's stream up to the batch with its result, reconnecting as needed."""
         ...
 
+    async def stream_url(self, request: pb.StreamUrlRequest) -> pb.StreamUrl:
+        """Return a signed URL for an invocation's stream."""
+        ...
+
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
         """Complete an awakeable with a value."""
 
@@ -121,6 +125,9 @@ class CodedConnection(Connection):
                     part.items[:] = [decode(self._codec, item) for item in part.items]
                 self._decode(batch.result)
                 yield batch
+
+    async def stream_url(self, request: pb.StreamUrlRequest) -> pb.StreamUrl:
+        return await self._connection.stream_url(request)
 
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
         request.value = encode(self._codec, request.value)

@@ -351,6 +351,10 @@ class EngineConnection(Connection):
             if batch.HasField("result"):
                 return
 
+    async def stream_url(self, request: pb.StreamUrlRequest) -> pb.StreamUrl:
+        response: pb.StreamUrl = await self._driver.ask("SignStreamUrl", request)
+        return response
+
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
         await self._driver.ask("ResolveAwakeable", request)
 

@@ -17,6 +17,7 @@ from holdfast_cluster.ingress import ingress as ingress_module
 from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.ingress.ingress import RESUBMIT_SECONDS_MAX, Ingress, IngressOptions
 from holdfast_cluster.ingress.requests import IngressRequest
+from holdfast_cluster.security.caller import ANYONE
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, NotifySignal, Target
@@ -354,7 +355,8 @@ async def test_a_failing_callback_does_not_stop_the_timeouts_of_other_requests(s
     async with connect(site.server.port) as first, connect(site.server.port) as second:
         await site.asked(first, "/greeter/greet")
         site.partition.store(site.partition.invoke, Status.INVOKED)
-        site.ingress.attach(IngressRequest(site.ingress), site.partition.invoke.id)  # Its on_refused raises.
+        # Its on_refused raises.
+        site.ingress.attach(IngressRequest(site.ingress), site.partition.invoke.id, caller=ANYONE)
         await site.asked(second, "/greeter/greet")
         assert [(await client.answer()).status for client in (first, second)] == [503, 503]
 

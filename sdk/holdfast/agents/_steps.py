@@ -5,7 +5,8 @@ Results are bytes, because the SDK's JSON sorts the keys of objects, and a model
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import Any, TypeAlias
 
@@ -69,6 +70,11 @@ class AgentSteps:
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value for the stream."""
+        async with self.tool_items(tool, call_id, arguments):
+            return await self.tool_step(tool, call, raises=raises)
+
+    async def tool_step(self, tool: str, call: Call, *, raises: Raises = ()) -> bytes:
+        """Run one step of a tool call that may have several, without emitting items."""
 
         async def run() -> bytes:
             return await call()
@@ -77,16 +83,21 @@ class AgentSteps:
             name=tool, type=bytes, raises=raises, retry_if=_always if raises else None,
             **tool_options(self.options, tool),
         )  # fmt: skip
+        return await step(run)
+
+    @asynccontextmanager
+    async def tool_items(self, tool: str, call_id: str, arguments: Any) -> AsyncGenerator[None]:
+        """Emit the start and the end of a tool call around a block."""
         if not self.streams:
-            return await step(run)
+            yield
+            return
         await self.ctx.emit(ToolStarted(call_id, tool, shown_arguments(arguments)))
         try:
-            result = await step(run)
+            yield
         except TerminalError:
             await self.ctx.emit(ToolEnded(call_id, tool, failed=True))
             raise
         await self.ctx.emit(ToolEnded(call_id, tool))
-        return result
 
     async def other(self, name: str, call: Call, *, raises: Raises = ()) -> bytes:
         """Run other IO of the framework as a step, such as listing an MCP server's tools, with the tools' defaults."""

@@ -1256,6 +1256,26 @@ Global___GetInvocationRequest: _TypeAlias = GetInvocationRequest  # noqa: Y015
 class JournalEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class DetailsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INDEX_FIELD_NUMBER: _builtins.int
     TYPE_FIELD_NUMBER: _builtins.int
     TYPE_NAME_FIELD_NUMBER: _builtins.int
@@ -1267,6 +1287,9 @@ class JournalEntry(_message.Message):
     APPENDED_AT_MS_FIELD_NUMBER: _builtins.int
     ISSUED_AT_FIELD_NUMBER: _builtins.int
     LIST_ITEMS_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    PROGRESS_AT_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     type: _builtins.int
     """The message code."""
@@ -1283,9 +1306,16 @@ class JournalEntry(_message.Message):
     appended_at_ms: _builtins.int
     issued_at: _builtins.str
     """The line of code that issued a command, such as "shop.py:12, in order", if known."""
+    progress: _builtins.str
+    """For a step without a result: a summary of the progress that it recorded last, if any."""
+    progress_at_ms: _builtins.int
     @_builtins.property
     def list_items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The items of a ReadList's result. A client adds them for an offline replay."""
+
+    @_builtins.property
+    def details(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For a step's result: what the step has reported with set_step_details."""
 
     def __init__(
         self,
@@ -1301,10 +1331,13 @@ class JournalEntry(_message.Message):
         appended_at_ms: _builtins.int = ...,
         issued_at: _builtins.str = ...,
         list_items: _abc.Iterable[_builtins.bytes] | None = ...,
+        details: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        progress: _builtins.str = ...,
+        progress_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -654,6 +654,8 @@ class Open(_message.Message):
     EXPIRING_STATE_FIELD_NUMBER: _builtins.int
     STEP_REPORTS_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
+    STEP_PROGRESS_FIELD_NUMBER: _builtins.int
+    REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
@@ -680,7 +682,8 @@ class Open(_message.Message):
     """The protocol extensions that the node can store. 0: none, as in an older release. From 1 on: Items, Checkpoint, and
     state with a time to live. From 2 on: StepLimit.thread_runs. From 3 on: a ProposeRunCompletion with the flag
     REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
-    From 4 on: the commands for lists.
+    From 4 on: the commands for lists; and if step_reports is set, StepStart, StepProgress, StepSettlement, and a
+    step's weight and details.
     """
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""
@@ -690,6 +693,8 @@ class Open(_message.Message):
     """the number of awakeables created before the last checkpoint; numbering continues there"""
     step_reports: _builtins.bool
     """the node accepts StepReport; false until all nodes can store it"""
+    request_response: _builtins.bool
+    """no frame can reach the endpoint after this request"""
     predecessor: _builtins.int
     """Set for a call that is still queued on its virtual object: the id of the stream that was opened directly before.
     The start message has no state. Run the handler only after that stream has sent End, on the state that it left,
@@ -707,6 +712,10 @@ class Open(_message.Message):
     @_builtins.property
     def failed_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepReport]:
         """Step, failures and elapsed_ms of the steps that failed and have no result. Step 0 has the count for all other steps."""
+
+    @_builtins.property
+    def step_progress(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepProgress]:
+        """the last stored progress of the steps that have no result"""
 
     def __init__(
         self,
@@ -730,11 +739,13 @@ class Open(_message.Message):
         expiring_state: _abc.Iterable[Global___ExpiringState] | None = ...,
         step_reports: _builtins.bool = ...,
         failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
+        step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
+        request_response: _builtins.bool = ...,
         predecessor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "service", b"service", "step_items", b"step_items", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -953,6 +964,8 @@ class StepLimit(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     THREAD_RUNS_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    ADOPTED_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     limit: _builtins.str
@@ -961,20 +974,128 @@ class StepLimit(_message.Message):
     """With an empty limit, for any step: the step is over, but its thread still runs. The node retains the permits of the
     step and of its invocation, and sends WatchThreads.
     """
+    weight: _builtins.int
+    """what the execution counts against the limit's rate instead of 1; see StepSettlement"""
+    adopted: _builtins.bool
+    """the step has been running since an earlier attempt, under a permit that it requested then"""
     def __init__(
         self,
         *,
         step: _builtins.int = ...,
         limit: _builtins.str = ...,
         thread_runs: _builtins.bool = ...,
+        weight: _builtins.int | None = ...,
+        adopted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "weight", b"weight"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "adopted", b"adopted", "limit", b"limit", "step", b"step", "thread_runs", b"thread_runs", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
+    _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__weight) -> _WhichOneofReturnType__weight | None: ...
+
+Global___StepLimit: _TypeAlias = StepLimit  # noqa: Y015
+
+@_typing.final
+class StepSettlement(_message.Message):
+    """0xFC23, endpoint to node, after an execution of a step under a cluster-wide limit and before its permit is released."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    PAUSE_MS_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id"""
+    limit: _builtins.str
+    """the limit's name"""
+    reserved: _builtins.int
+    """the weight that it requested"""
+    weight: _builtins.int
+    """the weight that it has actually used"""
+    pause_ms: _builtins.int
+    """no start that counts against the limit's rate is allowed for this long"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        limit: _builtins.str = ...,
+        reserved: _builtins.int = ...,
+        weight: _builtins.int | None = ...,
+        pause_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "weight", b"weight"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "limit", b"limit", "pause_ms", b"pause_ms", "reserved", b"reserved", "step", b"step", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
+    _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__weight) -> _WhichOneofReturnType__weight | None: ...
+
+Global___StepSettlement: _TypeAlias = StepSettlement  # noqa: Y015
+
+@_typing.final
+class StepStart(_message.Message):
+    """0xFC21. Endpoint to node: a step that runs at most once asks to start. The node records the token unless the step has
+    another one, and then sends the frame back. In request-response mode the answer comes with a further request, and has
+    no token. An endpoint may repeat a token only if it has not called the step's function under it.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id"""
+    token: _builtins.int
+    """a random number. 0 from the endpoint: the function was not called after all; there is no answer"""
+    refused: _builtins.bool
+    """in the answer: the step has started before, and must not run"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        token: _builtins.int = ...,
+        refused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "step", b"step", "thread_runs", b"thread_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "step", b"step", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StepLimit: _TypeAlias = StepLimit  # noqa: Y015
+Global___StepStart: _TypeAlias = StepStart  # noqa: Y015
+
+@_typing.final
+class StepProgress(_message.Message):
+    """0xFC22. Endpoint to node: the value from which the step continues if it runs again. It replaces the previous one. The
+    node sends the frame back with only `step` set when it is stored, except in request-response mode.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id"""
+    value: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StepProgress: _TypeAlias = StepProgress  # noqa: Y015
 
 @_typing.final
 class WatchThreads(_message.Message):

@@ -625,8 +625,11 @@ class ProposeRunCompletionMessage(_message.Message):
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     result_completion_id: _builtins.int
     value: _builtins.bytes
+    details: _builtins.bytes
+    """Holdfast extension: a StepDetails, which the node copies into the notification"""
     @_builtins.property
     def failure(self) -> Global___Failure: ...
     def __init__(
@@ -635,10 +638,11 @@ class ProposeRunCompletionMessage(_message.Message):
         result_completion_id: _builtins.int = ...,
         value: _builtins.bytes = ...,
         failure: Global___Failure | None = ...,
+        details: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "result_completion_id", b"result_completion_id", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "failure", b"failure", "result", b"result", "result_completion_id", b"result_completion_id", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["value", "failure"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -1531,6 +1535,28 @@ class ListRange(_message.Message):
 Global___ListRange: _TypeAlias = ListRange  # noqa: Y015
 
 @_typing.final
+class StepDetails(_message.Message):
+    """What a step has reported about itself for operators, such as a model's name and token counts. Replay ignores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DETAILS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
+    def __init__(
+        self,
+        *,
+        details: _abc.Iterable[Global___Attribute] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StepDetails: _TypeAlias = StepDetails  # noqa: Y015
+
+@_typing.final
 class IssuedAt(_message.Message):
     """Extra fields that the Python SDK appends to its commands, for diagnostics: where in the handler's code each was
     issued. Other readers skip them as unknown fields.
@@ -1577,12 +1603,15 @@ class Notification(_message.Message):
     STATE_KEYS_FIELD_NUMBER: _builtins.int
     LIST_RANGE_FIELD_NUMBER: _builtins.int
     DROPPED_BYTES_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
     invocation_id: _builtins.str
     dropped_bytes: _builtins.int
     """as in GetEagerStateCommandMessage"""
+    details: _builtins.bytes
+    """as in ProposeRunCompletionMessage"""
     @_builtins.property
     def void(self) -> Global___Void: ...
     @_builtins.property
@@ -1608,10 +1637,11 @@ class Notification(_message.Message):
         state_keys: Global___StateKeys | None = ...,
         list_range: Global___ListRange | None = ...,
         dropped_bytes: _builtins.int = ...,
+        details: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["completion_id", "signal_id", "signal_name"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015

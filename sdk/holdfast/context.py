@@ -208,6 +208,20 @@ class StepOptions(TypedDict, total=False):
     """
     retry_if: Callable[[Any], bool] | None
     """A function that takes an exception of ``raises`` and returns whether to retry it, within the policy's limits."""
+    retry_after: bool | Callable[[Any], When | None] | None
+    """Where to find the earliest time of a retry in an exception. True reads the headers ``Retry-After`` and
+    ``retry-after-ms`` of its response. A function returns a delay, a datetime, such a header's text, or None.
+    """
+    pause_limit: bool
+    """Whether a delay from ``retry_after`` or a `RetryableError` holds back all others under the named ``limit``."""
+    weight: int | None
+    """What each execution counts against the rate of the named ``limit`` instead of 1, such as an estimate of its
+    tokens. The step corrects it with `holdfast.settle_weight`.
+    """
+    at_most_once: bool
+    """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a
+    timeout it fails with `OutcomeUnknown`.
+    """
 
 
 class Step(Protocol):

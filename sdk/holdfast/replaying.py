@@ -35,7 +35,15 @@ from holdfast.handler import HandlerDefinition
 from holdfast.interceptor import Interceptor
 from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FEATURES, HEADER, PROTOCOL_VERSION, MessageType, completion_of, is_command
+from holdfast_proto.framing import (
+    FEATURES,
+    HEADER,
+    HEADER_BYTES,
+    PROTOCOL_VERSION,
+    MessageType,
+    completion_of,
+    is_command,
+)
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
@@ -183,6 +191,7 @@ class _Replay:
             attempt=invocation.attempt,
             invocation_id=invocation.id,
             features=FEATURES,
+            step_reports=True,
             items=EMITTED,
             awakeables=invocation.awakeables,
         )
@@ -224,6 +233,11 @@ class _Replay:
 
     def send(self, frames: list[bytes]) -> None:
         self._stop_at_new_command(frames)
+        for frame in frames:
+            code, _, _ = HEADER.unpack_from(frame)
+            if code in (MessageType.STEP_LIMIT, MessageType.STEP_START) and self._attempt is not None:
+                # The same frame grants the request, so that the step is reported as the next thing to run.
+                asyncio.get_running_loop().call_soon(self._attempt.receive, code, frame[HEADER_BYTES:])
 
     def end(self, frames: list[bytes], last: bytes) -> None:
         assert self._journal is not None, "an attempt has a journal from the beginning"

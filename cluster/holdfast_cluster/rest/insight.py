@@ -40,6 +40,9 @@ class JournalEntry(TypedDict):
     detail: str
     appended_at: str | None
     issued_at: str
+    details: NotRequired[dict[str, str]]
+    progress: NotRequired[str]
+    progress_at: NotRequired[str | None]
 
 
 class InvocationEvent(TypedDict):
@@ -141,7 +144,7 @@ def _awaited(item: pb.Awaited) -> Awaited:
 
 def _entry(entry: pb.JournalEntry) -> JournalEntry:
     detail = describe(entry.type, entry.raw).detail if entry.raw else entry.detail
-    return {
+    document: JournalEntry = {
         "index": entry.index,
         "entry_type": entry.type_name,
         "name": entry.name,
@@ -151,6 +154,11 @@ def _entry(entry: pb.JournalEntry) -> JournalEntry:
         "appended_at": time_text(entry.appended_at_ms),
         "issued_at": entry.issued_at,
     }
+    if entry.details:
+        document["details"] = dict(sorted(entry.details.items()))
+    if entry.progress_at_ms:
+        document["progress"], document["progress_at"] = entry.progress, time_text(entry.progress_at_ms)
+    return document
 
 
 def _event(event: pb.InvocationEvent) -> InvocationEvent:

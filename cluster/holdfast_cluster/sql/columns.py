@@ -213,6 +213,7 @@ _DECLARATIONS = {
     """,
     "limits": """
         name at_once:u32 rate burst:u32 running:u32 waiting:u64 next_since:time rule:bool partition:u32
+        rate_used:u64 paused_until:time
     """,
     "limit_rules": """
         pattern at_once:u32 rate burst:u32 description disabled:bool version:u32 modified_at:time

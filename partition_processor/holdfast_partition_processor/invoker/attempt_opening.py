@@ -7,6 +7,7 @@ limits and its scope.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Protocol
@@ -24,7 +25,7 @@ from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.scope import split
-from holdfast_partition_processor.model.tables import Expiring, state_value
+from holdfast_partition_processor.model.tables import Expiring, StepRecord, state_value
 from holdfast_partition_processor.model.trace import Spans, untraced
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -32,6 +33,8 @@ from holdfast_proto.framing import FEATURES, HEADER, PROTOCOL_VERSION, MessageTy
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 
 STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
+PROGRESS_BYTES_MAX = 4 * 1024 * 1024
+"""Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""
 _OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
 
 
@@ -97,6 +100,9 @@ class OpeningHost(ListHost, Protocol):
     ) -> Iterable[tuple[bytes, bytes | Expiring]]:
         """Return the unexpired state of one object: all of it, or those of ``names`` that exist."""
 
+    def read_step_records(self, invocation_id: bytes) -> Iterable[tuple[bytes, StepRecord]]:
+        """Return the invocation's rows of STEP_RECORDS, in the order of their steps."""
+
 
 class Opener:
     """Reads the state for the attempts of one partition, and builds their first frames."""
@@ -160,6 +166,10 @@ class Opener:
                 journal = self.list_items.insert(row.target, journal)
         opening = _open_message(row, text_id, key, state, now_ms)
         opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
+        if row.has_step_records:
+            opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
+        if attempt.request_response is not None:
+            opening.request_response = True
         if predecessor:
             opening.predecessor = predecessor
         if trace is not None:
@@ -168,6 +178,18 @@ class Opener:
             opening.untraced = True
         body = opening.SerializeToString()
         return b"".join((HEADER.pack(_OPEN, 0, len(body)), body, start, journal))
+
+
+def _latest_progress(records: Iterable[tuple[bytes, StepRecord]]) -> Iterable[ep.StepProgress]:
+    """Return the progress of the newest steps that fits into `PROGRESS_BYTES_MAX`."""
+    fitting, size = deque[ep.StepProgress](), 0
+    for sub, record in records:
+        if record.progress is not None:
+            fitting.append(ep.StepProgress(step=int.from_bytes(sub, "big"), value=record.progress))
+            size += fitting[-1].ByteSize()
+            while size > PROGRESS_BYTES_MAX:
+                size -= fitting.popleft().ByteSize()
+    return fitting
 
 
 def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, now_ms: int) -> ep.Open:

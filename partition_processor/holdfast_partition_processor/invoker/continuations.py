@@ -7,7 +7,8 @@ limit: a permit, and the position in its queue, belong to the attempt. The app t
     StepLimit, HalfClose ──────────────▶ the attempt is parked: it stays open without a request
     replays, and runs the step ◀──────── a new request: the journal so far, and a StepLimit for each granted permit
 
-A notification or a due retry continues a parked attempt too. To the log and the tables this is one ordinary attempt.
+A notification, a due retry or the answer to a StepStart continues a parked attempt too. To the log and the tables this
+is one ordinary attempt.
 
 An *attempt* is one run of a handler, and a *permit* is the right to run under a concurrency or rate limit.
 """
@@ -21,6 +22,7 @@ from holdfast_partition_processor.endpoints.http.stream import HttpStream
 from holdfast_partition_processor.invoker.attempt import OPEN, Attempt
 from holdfast_partition_processor.invoker.attempt_opening import Opener
 from holdfast_partition_processor.invoker.host import InvokerHost
+from holdfast_partition_processor.model.action import StepStartDecided
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 
@@ -47,6 +49,14 @@ class Continuations:
         attempt.request_response.has_unsent = True
         self.check(attempt)
 
+    def answer_start(self, attempt: Attempt, action: StepStartDecided) -> None:
+        """Put the answer to a StepStart into the next request. It has no token: each request's app chooses another."""
+        assert attempt.request_response is not None
+        if attempt.request_response.start_tokens.get(action.step) == action.token:
+            answer = ep.StepStart(step=action.step, refused=action.is_refused).SerializeToString()
+            attempt.request_response.start_answers[action.step] = encode_frame(MessageType.STEP_START, answer)
+            self.notify(attempt)
+
     def check(self, attempt: Attempt) -> None:
         """Continue the attempt if it is ready. That is deferred, so that the tables are not ahead of the actions."""
         if _is_ready(attempt):
@@ -71,7 +81,9 @@ class Continuations:
         state = self._opener.read_state(row.target, resolved.settings)
         granted = [ep.StepLimit(step=step) for step, is_granted in request_response.permits.items() if is_granted]
         grants = b"".join(encode_frame(MessageType.STEP_LIMIT, each.SerializeToString()) for each in granted)
-        stream.send(self._opener.frames(attempt, journal, state) + grants)
+        starts = b"".join(request_response.start_answers.values())
+        stream.is_repeatable = not starts
+        stream.send(self._opener.frames(attempt, journal, state) + grants + starts)
         stream.connect()
 
 

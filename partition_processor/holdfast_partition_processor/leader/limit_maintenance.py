@@ -11,7 +11,8 @@ the previous leader watched those threads are gone.
 `LOW_PRIORITY_INTERVAL` waiters served, one of a lower priority is promoted: it leaves the queue and re-enters at the
 head. If it got its permit meanwhile, it briefly holds two and returns one. A waiter that counts for a rate re-enters at
 the highest waiting priority instead, under its own fairness key, because at the head it would delay invocations that
-only resume.
+only resume. A step with a weight can also starve at the head of the queue, while lighter steps of a higher priority
+pass it without waiting and keep the rate in use. So at each interval such a step moves to the first priority.
 
 A *permit* is the right to run under a limit, and a *waiter* is an invocation or step that is queued for one. A limit's
 numbers are *declared* in code, and an operator's *rule* overrides them; the *catalog* of what is deployed has both. The
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.flow_rules import FlowRules
@@ -39,6 +41,7 @@ from holdfast_partition_processor.model.flow import (
     PRIORITY_RESUMED,
     LimitState,
     Use,
+    Waiter,
 )
 from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
@@ -118,20 +121,27 @@ class LimitMaintenance:
             firsts.append((waiter.since_ms, place[0]))
             priority = place[0] + 1
         state = self._storage.get(t.LIMITS, b"", limit)
-        if len(firsts) < 2 or state is None:
+        if not firsts or state is None:
             return
         use = Use(state.name, NO_LIMIT, state.limit)  # Nothing is declared, so no step seems to declare it.
+        if firsts[0][1] > PRIORITY_FIRST:
+            ((_, head),) = self._storage.scan(t.LIMIT_QUEUE, limit, bytes((firsts[0][1],)), 1)
+            if head.weight and state.limit.has_rate:
+                self._requeue(limit, head, use, PRIORITY_FIRST, PROMOTED_KEY)
+        if len(firsts) < 2:
+            return
         _, priority = min(firsts[1:])
         for place, waiter in list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), count)):
             if place[0] == priority:
                 to, key = (
                     (firsts[0][1], PROMOTED_KEY) if waiter.counts and state.limit.has_rate else (PRIORITY_RESUMED, "")
                 )
-                again = TakeLimit(limit, waiter.id, use, to, key, waiter.counts, waiter.step)
-                try:
-                    self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
-                except NotLeader:
-                    return
+                self._requeue(limit, waiter, use, to, key)
+
+    def _requeue(self, limit: bytes, waiter: Waiter, use: Use, priority: int, key: str) -> None:
+        again = TakeLimit(limit, waiter.id, use, priority, key, waiter.counts, waiter.step, waiter.weight)
+        with suppress(NotLeader):  # The waiter stays where it is, and the next leader promotes it.
+            self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
 
     def _scan_page(self, start: bytes) -> None:
         self._scan = None

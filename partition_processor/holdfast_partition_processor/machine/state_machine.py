@@ -54,6 +54,7 @@ from holdfast_partition_processor.machine.limits.permits import (
     apply_change_limit,
     apply_leave_limit,
     apply_retain_permit,
+    apply_settle_limit,
     apply_take_limit,
     serve_freed_limits,
 )
@@ -155,6 +156,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.FindQueuedCall: apply_find_queued_call,
     c.QueuedCallFound: apply_queued_call_found,
     c.RetainPermit: apply_retain_permit,
+    c.SettleLimit: apply_settle_limit,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
     PutJob: apply_put_job,

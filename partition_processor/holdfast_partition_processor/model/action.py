@@ -77,6 +77,16 @@ class StepAdmitted(msgspec.Struct, frozen=True, gc=False):
     step: int
 
 
+class StepStartDecided(msgspec.Struct, frozen=True, gc=False):
+    """Answer a running attempt's request to start a step that runs at most once."""
+
+    id: bytes
+    attempt: int
+    step: int
+    token: int
+    is_refused: bool
+
+
 class EffectsStored(msgspec.Struct, frozen=True, gc=False):
     """Return flow-control credit to the endpoint, because ``size`` bytes of the attempt's frames are in the log."""
 
@@ -227,6 +237,7 @@ Action: TypeAlias = (
     | SuspendAttempt
     | ForwardNotifications
     | StepAdmitted
+    | StepStartDecided
     | EffectsStored
     | StreamGrew
     | InvocationCompleted

@@ -27,6 +27,8 @@ SCOPE = "@"
 """Prefix of the names of scopes and their limit keys: ``@acme``, ``@acme/api/user42``."""
 PLACEHOLDER = "{}"
 """Stands for each field of a template in `LimitRules.declared`."""
+PAUSE_MS_MAX = 600_000
+"""Longest time for which one failure of a step holds back its limit, so that a wrong header can't stop all work."""
 ALL_STEPS = 0
 """In place of a step's completion id: every step of the invocation."""
 
@@ -129,6 +131,8 @@ class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: int  # The step's completion id.
     name: str  # The limit's name.
     waits_since_ms: int = 0  # 0 if the permit has been granted.
+    weight: int | None = None  # What the step counts against the rate, if it has a weight.
+    slot_ms: int = 0  # The slot of `LimitState.starts` that has its weight; 0 if none has.
 
 
 class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -145,6 +149,7 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     starts: tuple[tuple[int, int], ...] = ()  # Recent starts as (expiry time, count); see `machine.limits.rate`.
     paced_us: int = 0  # With a burst size, the time until which evenly spaced starts are used up, in microseconds.
     wake_ms: int = 0  # The due time of the limit's timer; 0 if it has none.
+    paused_until_ms: int = 0  # Until then nothing that counts toward a rate starts, because a step has asked for it.
 
     @property
     def limit(self) -> Limit:
@@ -160,6 +165,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: bytes  # The sub key of its row in LIMIT_FAIR_SHARES.
     counts: bool  # Whether it counts toward the rate, as a first start or a retry does.
     step: int = 0  # The completion id of the waiting step; 0 for the invocation itself.
+    weight: int | None = None  # As in `TakeLimit`.
 
 
 class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):

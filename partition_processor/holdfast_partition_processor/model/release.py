@@ -37,7 +37,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     3: (
         c.UpdateLimitRules, c.WithdrawAttempt, c.FindQueuedCall, c.QueuedCallFound, c.RetainPermit, c.ReleasePermits,
         PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
-        c.SetPartitionPaused,
+        c.SetPartitionPaused, c.SettleLimit,
     ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
@@ -52,7 +52,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
         M.GET_INVOCATION_OUTPUT, M.COMPLETE_AWAKEABLE,
     ),
     2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
-    3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST,),
+    3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT,),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
@@ -76,6 +76,8 @@ def required_format(command: c.Command) -> int:
         case c.EditState(expected_version=version) if version:
             return 3
         case c.EditState(clear_lists=[_, *_]):
+            return 3
+        case c.TakeLimit(weight=int()) | c.LimitTaken(weight=int()):
             return 3
         case c.Ingest(message=message):
             return required_format(message)
@@ -104,6 +106,10 @@ def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
 
 def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
+        return 3
+    if frame.type == M.STEP_LIMIT and ep.StepLimit.FromString(frame.body).HasField("weight"):
+        return 3
+    if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:
         return 3
     call = frame.resolved
     has_new_field = (call is not None and (call.flow is not None or call.trace != b"")) or _sets_expiring_state(frame)

@@ -12,6 +12,7 @@ JOURNAL             sortable invocation id   index u32                       Fra
 COMPLETED_COMMANDS  sortable invocation id   completion id u32, or signal    index of its (last) notification
 EVENTS              sortable invocation id   slot u8 of a ring buffer        Event
 LOGS                sortable invocation id   number u32                      LoggedLines
+STEP_RECORDS        sortable invocation id   completion id u32               StepRecord
 ATTRIBUTES          attribute                sortable invocation id          empty
 OUTPUT              sortable invocation id   b""                             the result value
 STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
@@ -144,6 +145,14 @@ class LoggedLines(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempt: int
 
 
+class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a step without a result has stored for its next execution; see `machine.journal.step_records`."""
+
+    start_token: int = 0  # Not 0 once a step that runs at most once was allowed to start.
+    progress: bytes | None = None
+    progress_ms: int = 0  # When the progress was stored.
+
+
 @dataclass(frozen=True)
 class Table(Generic[V]):
     """A table's name in the storage and the type of its rows."""
@@ -203,12 +212,13 @@ JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart)
 JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem)
 AUDIT: Table[AuditRecord] = Table("audit", AuditRecord)
 AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes)
+STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord)
 
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,
     OUTBOX, DEDUP, DEPLOYMENTS, OVERRIDES, META, LARGE_READS, SCHEDULES, LOGS, ATTRIBUTES,
     STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
-    LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS,
+    LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS, STEP_RECORDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     LISTS, LIST_ITEMS, LIST_READERS,
 )  # fmt: skip

@@ -50,7 +50,9 @@ from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
-from holdfast._handler.steps.attempt_steps import AttemptSteps, restore_failures
+from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps, restore_failures
+from holdfast._handler.steps.progress_sender import ProgressSender
+from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
@@ -74,6 +76,8 @@ END = encode_frame(MessageType.END, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
 ACK_FEATURES = 3
 """From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
+STEP_EXTENSION_FEATURES = 4
+"""From this level on, a node can store a step's start, progress, weight and details."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
 _START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTPUT
 _EXCLUSIVE = HandlerType.EXCLUSIVE
@@ -84,7 +88,7 @@ SUSPEND_GRACE_MS = 5_000
 long, because suspending would cost more than waiting.
 """
 _EMITTER_LOCK = Lock()
-"""Guards the creation of an attempt's emitter, because steps in several threads may emit their first items at once."""
+"""Guards the creation of an attempt's emitter and progress sender, which steps in several threads may need at once."""
 
 
 class AttemptSink(Protocol):
@@ -206,6 +210,12 @@ class Attempt:
                     self._steps.retry(ep.StepReport.FromString(body).step)
             elif code == MessageType.LIST_ITEMS:
                 self._journal.receive_list_items(body)
+            elif code == MessageType.STEP_START:
+                if self._steps is not None:
+                    self._steps.start_decided(ep.StepStart.FromString(body))
+            elif code == MessageType.STEP_PROGRESS:
+                if self._steps is not None and self._steps.progress is not None:
+                    self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
             elif code != MessageType.COMMAND_ACK:
                 raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         elif self.phase is LOADING:
@@ -458,6 +468,10 @@ class Attempt:
         recorded = self._opening.failed_steps if context.new_steps else ()
         if recorded:
             restore_failures(context.new_steps, recorded)
+        if context.new_steps and self._journal.has_commands:
+            for stored in self._opening.step_progress:
+                value = stored.value if self._payloads is None else self._payloads.decode_value(stored.value)
+                notes_of(self._invocation, stored.step).progress = value
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
             context.new_steps = self._create_steps().adopt(detached, context.new_steps)
@@ -468,6 +482,30 @@ class Attempt:
     @property
     def node_retries_steps(self) -> bool:
         return self._opening is not None and self._opening.step_reports
+
+    @property
+    def has_step_extensions(self) -> bool:
+        return (
+            self._opening is not None
+            and self._opening.step_reports
+            and self._opening.features >= STEP_EXTENSION_FEATURES
+        )
+
+    def progress_sender(self) -> ProgressSender | None:
+        with _EMITTER_LOCK:
+            steps, opening, environment = self._steps, self._opening, self._environment
+            if steps is None or opening is None or self.phase is ENDED:
+                return None
+            if steps.progress is None:
+                if not self.has_step_extensions:
+                    raise RetryableError(f"cannot record a step's progress {UNTIL_UPGRADED}")
+                steps.progress = ProgressSender(
+                    self._send, environment.loop, environment.thread, not opening.request_response
+                )
+            return steps.progress
+
+    def send_frames(self, frames: list[bytes]) -> None:
+        self._send(frames)
 
     def send_report(self, report: ep.StepReport) -> None:
         if self._emitter is not None:
@@ -502,9 +540,7 @@ class Attempt:
 
     def check_features(self, what: str, level: int = 1) -> None:
         if self._opening is None or self._opening.features < level:
-            raise RetryableError(
-                f"cannot {what} until all nodes of the cluster are upgraded to a release that supports it"
-            )
+            raise RetryableError(f"cannot {what} {UNTIL_UPGRADED}")
 
     def send_items(self, frames: list[bytes]) -> None:
         self._send(frames)
@@ -518,11 +554,15 @@ class Attempt:
         if emitter.has_step_items if emitter is not None else opening is not None and opening.step_items:
             self.emitter.add(step.completion_id, None)
 
-    def send_limit_request(self, step: Step, acquire: bool) -> None:
+    def send_limit_request(self, step: Step, acquire: bool, adopted: bool = False) -> None:
         self.check_features("run a step under a cluster-wide limit")
         assert step.limit is not None
         limit = json.dumps(limit_metadata(step.limit)) if acquire else ""
         message = ep.StepLimit(step=step.completion_id, limit=limit)
+        if acquire and (step.weight is not None or step.pauses_limit):
+            if not self.has_step_extensions:
+                raise RetryableError(f"cannot run a step with a weight or pause_limit {UNTIL_UPGRADED}")
+            message.MergeFrom(ep.StepLimit(weight=step.weight, adopted=adopted))
         self._send([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
     def report_thread(self, step: Step) -> None:
@@ -606,8 +646,8 @@ class Attempt:
         waiters = map(self._journal.waiter, [] if self._steps is None else self._steps.proposed)
         return any(waiter is not None and waiter.awaited for waiter in waiters)
 
-    def use_permits(self, granted: set[int]) -> None:
-        """Start the waiting steps whose permits came with the request, and remove them from ``granted``.
+    def use_permits(self, granted: set[int], starts: list[ep.StepStart]) -> None:
+        """Start the waiting steps whose permits and answers came with the request, and remove those from the arguments.
 
         This is for request-response mode. If steps then wait for other permits while nothing runs, the response ends
         with HalfClose, and the node continues the attempt in another request.
@@ -615,6 +655,7 @@ class Attempt:
         while self._steps is not None and (usable := granted.intersection(self._steps.awaiting_permit)):
             granted.remove(step := min(usable))
             self._steps.admitted(step)
+        starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
         if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
             unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
             self._send([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])

@@ -14,6 +14,8 @@ from typing import Protocol
 
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.steps.notes import StepNotes
+from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.trace import Trace
 from holdfast.context import Context
 from holdfast_proto import endpoint_pb2 as ep
@@ -35,6 +37,10 @@ class ActiveAttempt(Protocol):
     @property
     def context(self) -> Context | None:
         """The handler's context; None once the attempt has ended."""
+        ...
+
+    def progress_sender(self) -> ProgressSender | None:
+        """Return the sender of its steps' progress, or None if it has ended. Raises RetryableError."""
         ...
 
     def check_features(self, what: str) -> None:
@@ -68,6 +74,7 @@ class Invocation:
         "key",
         "log_level",
         "logged",
+        "notes",
         "random_seed",
         "raw_id",
         "service",
@@ -89,6 +96,8 @@ class Invocation:
         """Log lines that wait to be sent to the node; None until the first one."""
         self.emitted: dict[int, EmittedItems] | None = None
         """By completion id, what its steps without a recorded result have emitted; None until one emits."""
+        self.notes: dict[int, StepNotes] | None = None
+        """By completion id, what its steps without a recorded result have reported; None until one reports."""
         # The next six come with the first frames.
         self.raw_id = b""
         self.random_seed = 0

@@ -82,6 +82,10 @@ class AttemptPayloads:
             self._encodes_output |= code == MessageType.INPUT and (coded or _is_scheduled(message))
         return message.SerializeToString()
 
+    def decode_value(self, value: bytes) -> bytes:
+        """Decode a value that came with Open. Raises CodecFailed."""
+        return decode(self._codec, value)
+
     def encode(self, frames: list[bytes]) -> list[bytes]:
         """Return the frames with their values encoded. Raises CodecFailed."""
         return [self._encode(frame) for frame in frames]
@@ -92,6 +96,10 @@ class AttemptPayloads:
             items = ep.Items.FromString(frame[HEADER_BYTES:])
             items.values[:] = [encode(self._codec, value) for value in items.values]
             return encode_frame(code, items.SerializeToString())
+        if code == MessageType.STEP_PROGRESS:
+            progress = ep.StepProgress.FromString(frame[HEADER_BYTES:])
+            progress.value = encode(self._codec, progress.value)
+            return encode_frame(code, progress.SerializeToString())
         if code == MessageType.CHECKPOINT:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)

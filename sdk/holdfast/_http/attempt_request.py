@@ -4,7 +4,7 @@
 
     request body    Open, Start, the journal, and then
                       bidirectional:      further frames, until the node has received the last one of the response
-                      request-response:   a StepLimit for each permit that the attempt holds
+                      request-response:   a StepLimit for each permit that the attempt holds, and answers to StepStart
     response body   the attempt's frames
 
 In request-response mode no result can arrive, so the handler suspends as soon as it waits and no step runs.
@@ -64,6 +64,7 @@ class AttemptRequest:
         self._input = bytearray()  # the start of an incomplete frame
         self._input_bytes = 0
         self._granted: set[int] = set()  # steps whose permits came with the request, and have not started
+        self._starts: list[ep.StepStart] = []  # likewise, the answers for steps that run at most once
         self._output: list[bytes] = []
         self._output_bytes = 0
         self._is_running = False  # the handler may advance
@@ -140,6 +141,8 @@ class AttemptRequest:
             self._attempt.half_close()
         elif code == MessageType.STEP_LIMIT and not self._head.is_bidirectional:
             self._granted.add(ep.StepLimit.FromString(body).step)
+        elif code == MessageType.STEP_START and not self._head.is_bidirectional:
+            self._starts.append(ep.StepStart.FromString(body))
         else:
             self._attempt.receive(code, body)
 
@@ -195,7 +198,7 @@ class AttemptRequest:
         self._output_bytes += sum(map(len, frames))
         self._changed.set()
         if self._attempt is not None and not self._head.is_bidirectional and not self._has_ended:
-            self._loop.call_soon(self._attempt.use_permits, self._granted)
+            self._loop.call_soon(self._attempt.use_permits, self._granted, self._starts)
 
     def end(self, frames: list[bytes], last: bytes) -> None:
         self._has_ended = True

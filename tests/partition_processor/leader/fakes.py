@@ -14,6 +14,7 @@ from holdfast_partition_processor.model.action import (
     Reply,
     StartAttempt,
     StepAdmitted,
+    StepStartDecided,
     SuspendAttempt,
 )
 from holdfast_partition_processor.model.command import (
@@ -170,6 +171,8 @@ class FakeInvoker:
         self.forwarded.append(action)
 
     def admitted(self, action: StepAdmitted) -> None: ...
+
+    def start_decided(self, action: StepStartDecided) -> None: ...
 
     def stored(self, action: EffectsStored) -> None:
         self.credited.append(action)

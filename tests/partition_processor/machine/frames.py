@@ -243,6 +243,8 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
     ),
     "attributes": (M.SET_ATTRIBUTES, _attributes),
     "log": (M.LOG, _log),
+    "start": (M.STEP_START, lambda a, o, n: ep.StepStart(step=int(a[0]), token=int(a[1]))),
+    "progress": (M.STEP_PROGRESS, lambda a, o, n: ep.StepProgress(step=int(a[0]), value=a[1].encode())),
     "suspend": (M.SUSPENSION, _suspend),
     "end": (M.END, lambda a, o, n: pb.EndMessage()),
 }

@@ -214,10 +214,17 @@ class World:
         return self._ids[name], int(attempt), 0 if row is None else row.incarnation
 
     def take_limit(self, words: list[str]) -> c.TakeLimit:
-        """``take-limit a acme:1``: invocation a, which is in the last partition, requests a permit."""
-        who, text = words
+        """``take-limit a acme:1``: invocation a, which is in the last partition, requests a permit.
+
+        With ``weight=5 rate=10`` its step 1 does, under a limit of 10 a minute.
+        """
+        (who, text), options = options_of(words)
         use = self._use(text)
         self._name(who, b"\xff" * 8 + hashlib.sha256(who.encode()).digest()[:16])
+        if options:
+            use = Use(use.name, Limit(use.declared.at_once, int(options["rate"]), 60_000))
+            weight = int(options["weight"])
+            return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT, step=1, weight=weight)
         return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT)
 
     def _sink(self, text: str, code: MessageType) -> c.ResponseSink:
@@ -442,6 +449,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "find-queued": lambda world, words: c.FindQueuedCall(world.attempt(words[0])[0], *world.attempt(words[0])[:2]),
     "queued-found": lambda world, words: c.QueuedCallFound(*world.attempt(words[0])[:2]),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
+    "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
     "put-job": _put_job,
     "add-job-items": lambda world, words: c.AddJobItems(words[0], tuple(map(world.id_of, words[1:])), 1),

@@ -85,6 +85,8 @@ class Formatter:
                 return f"forward {self._name(who)}#{attempt} from {first}: {texts}"
             case a.StepAdmitted(id=who, attempt=attempt, step=step):
                 return f"step {step} of {self._name(who)}#{attempt} has a permit"
+            case a.StepStartDecided(id=who, attempt=attempt, step=step, is_refused=is_refused):
+                return f"step {step} of {self._name(who)}#{attempt} {'must not' if is_refused else 'may'} start"
             case a.EffectsStored(id=who, attempt=attempt, size=size):
                 return f"stored {self._name(who)}#{attempt}: {size} bytes"
             case a.InvocationCompleted(id=who, value=value, failure=failure):
@@ -118,7 +120,7 @@ class Formatter:
                 return self._name(t.from_sortable_id(sub))
             case "attributes":
                 return f"{_object(group).replace('/', '=')} of {self._name(t.from_sortable_id(sub))}"
-            case "journal" | "events" | "logs":
+            case "step_records" | "journal" | "events" | "logs":
                 return f"{self._name(t.from_sortable_id(group))} {int.from_bytes(sub, 'big')}"
             case "completed_commands":
                 which = int.from_bytes(sub, "big") if len(sub) == 4 else _signal(sub)

@@ -203,6 +203,8 @@ class World:
             frames = (self.limited_step(row), *frames)
         if self.rng.random() < 0.2:
             frames = (self.step_report(), *frames)
+        if self.rng.random() < 0.1:
+            frames = (self.step_extension(), *frames)
         command = c.Effects(
             invocation_id, self.attempts[invocation_id], frames, "dp_1" if self.rng.random() < 0.5 else ""
         )
@@ -217,11 +219,23 @@ class World:
         report = self.rng.choice([failed, failed, ep.StepReport(resumed=True), ep.StepReport()])
         return c.StoredFrame(MessageType.STEP_REPORT, report.SerializeToString())
 
+    def step_extension(self) -> c.StoredFrame:
+        """Return a frame in which a step asks to start, records progress, or settles its weight."""
+        step, amount, name = self.rng.randrange(1, 4), self.rng.randrange(4), self.rng.choice([*LIMITS])
+        code, message = self.rng.choice(
+            [
+                (MessageType.STEP_START, ep.StepStart(step=step, token=amount)),
+                (MessageType.STEP_PROGRESS, ep.StepProgress(step=step, value=b"x" * amount)),
+                (MessageType.STEP_SETTLEMENT, ep.StepSettlement(step=step, limit=name, weight=amount, pause_ms=amount)),
+            ]
+        )
+        return c.StoredFrame(code, message.SerializeToString())
+
     def limited_step(self, row: Invocation) -> c.StoredFrame:
         """Return a frame in which a step requests or releases a permit."""
         name, step = self.rng.choice([*LIMITS, ""]), self.rng.randrange(1, 4)
         flow = Flow((Use(name, LIMITS[name]),)) if name else None
-        body = ep.StepLimit(step=step, limit=name).SerializeToString()
+        body = ep.StepLimit(step=step, limit=name, weight=self.rng.choice([None, None, 0, 1, 3])).SerializeToString()
         return c.StoredFrame(MessageType.STEP_LIMIT, body, c.ResolvedCall(row.target, flow=flow))
 
     def frame(self, kind: c.HandlerType) -> Frame:

@@ -155,8 +155,12 @@ message_commands = st.one_of(
     st.builds(c.Kill, ids, small, bodies),
     st.builds(c.InvocationResponse, sinks, bodies),
     st.builds(c.Attach, ids, sinks, st.booleans()),
-    st.builds(c.TakeLimit, limit_ids, ids, uses, numbers, texts, st.booleans(), st.just(0) | numbers),
+    st.builds(
+        c.TakeLimit, limit_ids, ids, uses, numbers, texts, st.booleans(), st.just(0) | numbers, st.none() | numbers
+    ),
     st.builds(c.RetainPermit, limit_ids),
+    st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
+    st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),
     st.builds(c.FindQueuedCall, ids, ids, numbers, numbers),
     st.builds(c.QueuedCallFound, ids, numbers),
     st.builds(c.LimitTaken, ids, limit_ids),

@@ -69,6 +69,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.FindQueuedCall: "find-queued ",
         c.QueuedCallFound: "queued-found ",
         c.RetainPermit: "retain-permit ",
+        c.SettleLimit: "settle-limit ",
         c.ReleasePermits: "release-permits ",
         c.SetPartitionPaused: "pause-partition",
         c.PutJob: "put-job ",

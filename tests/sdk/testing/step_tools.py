@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from holdfast.testing import Engine
+from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 
 
@@ -32,3 +35,20 @@ def submit(engine: Engine, command: type, invocation_id: str) -> None:
 
 def row_of(engine: Engine, invocation_id: str) -> Invocation:
     return engine._driver.node.storage.get(t.INVOCATIONS, b"", t.sortable_id(decode_invocation_id(invocation_id)))
+
+
+def detail_of(engine: Engine, invocation_id: str) -> admin_pb2.InvocationDetail:
+    """Return the invocation and its journal, as the admin API would."""
+    request = admin_pb2.GetInvocationRequest(whole=True)
+    return invocation_detail(engine._driver.node.storage, 0, row_of(engine, invocation_id), request)
+
+
+def step_records(engine: Engine) -> list[t.StepRecord]:
+    storage = engine._driver.node.storage
+    groups = list(storage.scan_groups(t.STEP_RECORDS, b""))
+    return [record for group in groups for _, record in storage.scan(t.STEP_RECORDS, group)]
+
+
+def add_old_node(monkeypatch) -> None:
+    """Make the engine's node act as if another one could not read format 3, until ``monkeypatch.undo()``."""
+    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] * (needed > 2))

@@ -21,7 +21,7 @@ from itertools import islice
 import msgspec
 
 from holdfast_cluster.admin.display import format_failure, format_time, shortened
-from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands
+from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, step_progress
 from holdfast_cluster.admin.invocations.view import awaited_limit, invocation_message
 from holdfast_partition_processor.catalog.flow_rules import format_limit
 from holdfast_partition_processor.invoker.attempt import UNKNOWN_TARGET, Attempt, Phase
@@ -190,6 +190,8 @@ def _limit_cause(name: str, subject: str, since_ms: int, limit: Limits) -> Cause
     if state is not None:
         before = state.waiting - 1
         text += f": {format_limit(state.limit)}, and {state.used:,} run; {before:,} others wait"
+        if state.paused_until_ms:
+            text += f"; a step's failure has paused it until {format_time(state.paused_until_ms)}"
     remedy = f"it starts when a permit is free; to let more run: `holdfast limits set {shlex.quote(name)} --at-once N`"
     return Cause(text, since_ms, remedy)
 
@@ -261,6 +263,8 @@ def _running_causes(
             yield _failed_step(row, command.shown.name, failures[number])
         if number in waits:
             subject, step = f"its step {command.shown.name!r}", waits[number]
+            if step.weight is not None:
+                subject += f" with the weight {step.weight:,}"
             yield _limit_cause(step.name, subject, step.waits_since_ms, limit)
         elif number not in failures:
             yield _command_cause(row, storage, command)
@@ -321,6 +325,9 @@ def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand) 
             return Cause(text, since, "a handler of this workflow has to resolve or reject it")
         case MessageType.RUN:
             remedy = "it continues when the step ends; if it hangs, `cancel` and `kill` do not wait for it"
-            return Cause(f"its step {shown.name!r} has no outcome yet", since, remedy)
+            text = f"its step {shown.name!r} has no outcome yet"
+            if progress := step_progress(row, storage, shown.completion_id):
+                text += f"; its progress at {format_time(progress[1])} was {progress[0]}"
+            return Cause(text, since, remedy)
         case _:
             return Cause(f"it waits for another partition to answer {shown.detail}", since, "the answer will come")

@@ -74,7 +74,24 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
         raw=body,
         appended_at_ms=appended_ms,
         issued_at=_issued_at(body) if is_command(code) else "",
+        details=_step_details(body) if code == M.RUN_COMPLETION else None,
     )
+
+
+def _step_details(body: bytes) -> dict[str, str]:
+    try:
+        details = pb.StepDetails.FromString(pb.Notification.FromString(body).details).details
+    except DecodeError:
+        return {}
+    return {each.name: attribute_text(getattr(each, each.WhichOneof("value") or "text")) for each in details}
+
+
+def step_progress(row: Invocation, storage: TableReader, step: int) -> tuple[str, int] | None:
+    """Return a summary of the progress that a step without a result has recorded last, and its time."""
+    record = storage.get(t.STEP_RECORDS, t.sortable_id(row.id), completion_key(step)) if row.has_step_records else None
+    if record is None or record.progress is None:
+        return None
+    return shortened(format_payload(record.progress)), record.progress_ms
 
 
 def _issued_at(body: bytes) -> str:

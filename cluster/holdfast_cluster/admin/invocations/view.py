@@ -15,7 +15,13 @@ from collections.abc import Callable, Iterator
 from google.protobuf.message import DecodeError
 
 from holdfast_cluster.admin.display import format_time, shortened
-from holdfast_cluster.admin.invocations.journal_view import OpenCommand, format_signal, open_commands, type_name
+from holdfast_cluster.admin.invocations.journal_view import (
+    OpenCommand,
+    format_signal,
+    open_commands,
+    step_progress,
+    type_name,
+)
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
@@ -278,5 +284,7 @@ def _add_journal(
         entry = entry_message(index, frame.raw, frame.appended_ms, is_completed)
         if not shown_bytes:
             entry.raw = b""
-        bytes_left -= shown_bytes
+        if not entry.completed and (progress := step_progress(row, storage, entry.completion_id)):
+            entry.progress, entry.progress_at_ms = progress
+        bytes_left -= shown_bytes + sum(map(len, entry.details.values()))
         detail.journal.append(entry)

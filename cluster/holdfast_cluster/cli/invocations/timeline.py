@@ -128,8 +128,20 @@ def _row(entry: admin_pb2.JournalEntry, created_at_ms: int) -> list[str]:
         f"{name}{number}{result_of}",
         entry.issued_at.partition(", in ")[0],
         entry.name,
-        one_line(entry.detail, DETAIL_CHARACTERS_MAX),
+        _detail(entry, created_at_ms),
     ]
+
+
+def _detail(entry: admin_pb2.JournalEntry, created_at_ms: int) -> str:
+    """Format an entry's summary, with a step's details or progress."""
+    text = one_line(entry.detail, DETAIL_CHARACTERS_MAX)
+    if entry.progress_at_ms:
+        after = format_span(entry.progress_at_ms - created_at_ms)
+        return f"progress at +{after}: {one_line(entry.progress, DETAIL_CHARACTERS_MAX)}"
+    if entry.details:
+        details = ", ".join(f"{name}={value}" for name, value in sorted(entry.details.items()))
+        return f"[{one_line(details, RESULT_CHARACTERS_MAX)}] {text}"
+    return text
 
 
 def _result(detail: admin_pb2.InvocationDetail) -> str:

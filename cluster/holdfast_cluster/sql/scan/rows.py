@@ -14,6 +14,7 @@ limits and priority.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -32,6 +33,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
@@ -289,6 +291,10 @@ def _limits_of_scopes(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
     return (found for found in _limits(part, lookup, start, columns) if found[1][1].name.startswith(SCOPE))
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _next_since(part: PartitionView, row: tuple[bytes, LimitState]) -> str | None:
@@ -729,6 +735,8 @@ ROWS: dict[str, SqlTable] = {
             "waiting": lambda _, row: row[1].waiting,
             "next_since": _next_since,
             "rule": lambda _, row: row[1].rule is not None,
+            "rate_used": lambda _, row: rate.used(row[1], _now_ms()) if row[1].limit.has_rate else None,
+            "paused_until": lambda _, row: time_text(until) if (until := row[1].paused_until_ms) > _now_ms() else None,
         },
     ),
     "sys_user_limits": SqlTable(

@@ -66,6 +66,9 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
+			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
+			progress: entry.progress,
+			facts: entry.progress ?? Object.values(result?.details ?? {}).join(" · "),
 			of
 		};
 		lanes.push(lane);
@@ -181,7 +184,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.what && h("span.word", lane.what),
 					h("b", lane.name),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
-					lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
+					lane.facts ? h("span.line.facts", { title: lane.facts }, lane.facts) : lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
 				),
 				bar(lane)
 			),
@@ -196,6 +199,8 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 				h(
 					"dl",
 					lane.line && [h("dt", "Line"), h("dd", h("code", lane.line))],
+					lane.details?.length > 0 && [h("dt", "Details"), h("dd", h("pre", lane.details.join("\n")))],
+					lane.progress != null && [h("dt", "Progress"), h("dd", h("pre", pretty(lane.progress)))],
 					h("dt", "Issued"),
 					h("dd", `+${duration(lane.start - first)}`),
 					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", h("pre", pretty(lane.argument)))],

@@ -163,6 +163,7 @@ class HttpStream(Receiver):
         "_user",
         "awaits_memory",
         "ended",
+        "is_repeatable",
     )  # fmt: skip
 
     def __init__(self, target: Target, user: HttpUser) -> None:
@@ -175,6 +176,7 @@ class HttpStream(Receiver):
         self._sent: list[bytes] = []  # the body so far, as long as it may be sent again
         self._answered = False  # the user has received frames, or the request can't be resent
         self._reopened = 0
+        self.is_repeatable = True  # the request may be sent again although the endpoint may have processed it
         self._refusal: _Refusal | None = None
         self._parts: list[bytes] = []  # pieces of an incomplete frame
         self._missing = 0  # bytes needed to complete that frame or its header
@@ -337,7 +339,7 @@ class HttpStream(Receiver):
     def on_lost(self, error: StreamLost) -> None:
         left = self._link is not None and self._link.draining  # After a GOAWAY, the first request is dead.
         may_reopen = not self._answered and self._user is not None and self._reopened < REOPENED_MAX
-        if may_reopen and (error.unprocessed or left):
+        if may_reopen and (error.unprocessed or (left and self.is_repeatable)):
             self._exchange = None
             pause = REOPENED_PAUSE_SECONDS * (2**self._reopened - 1)  # no delay at first, as a GOAWAY is routine
             self._reopened += 1

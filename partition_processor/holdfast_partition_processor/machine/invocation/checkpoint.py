@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads, list_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
@@ -53,6 +53,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     if update.row.list_bytes:
         list_reads.release(context, update)
     large_reads.purge(context, update)
+    if update.row.has_step_records:
+        step_records.purge(context, update)
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
     context.storage.put(t.JOURNAL, update.sub, _INDEX_0, Frame(raw, context.now_ms))

@@ -28,7 +28,7 @@ from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads, list_reads
+from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
 from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
 from holdfast_partition_processor.machine.journal.validation import RULES
@@ -175,6 +175,7 @@ def _copy_entries(
         open_commands.update((getattr(command, name), command) for name in RULES[code].completions)
     for number in _copy_later_results(context, old, new, open_commands):
         del open_commands[number]
+    step_records.copy(context, old, new, open_commands)
     for command in open_commands.values():
         _await_result(context, old, new, command, calls)
 
@@ -201,7 +202,8 @@ def _await_result(
 ) -> None:
     """Arrange for a copied command without a result to get one.
 
-    A step is run again by the handler. The other commands that are not handled here always complete immediately.
+    A step is run again by the handler, with its copied record. The other commands that are not handled here always
+    complete immediately.
     """
     match command:
         case pb.SleepCommandMessage():

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads
+from holdfast_partition_processor.machine.journal import large_reads, step_records
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType
@@ -165,6 +165,8 @@ def _delete_journal(context: ApplyContext, update: InvocationUpdate) -> None:
     large_reads.purge(context, update)
     if update.events:
         context.storage.delete_group(t.EVENTS, update.sub)
+    if update.row.has_step_records:
+        step_records.purge(context, update)
     if update.row.logged is not None:
         context.storage.delete_group(t.LOGS, update.sub)
     if update.length > update.commands or update.row.checkpoints:  # It has notifications, or signal ids.

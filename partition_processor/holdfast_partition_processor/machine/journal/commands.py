@@ -36,7 +36,7 @@ from holdfast_partition_processor.model.command import (
     ResponseSink,
     StoredFrame,
 )
-from holdfast_partition_processor.model.frame_body import InvalidFrame
+from holdfast_partition_processor.model.frame_body import STEP_DETAILS_BYTES_MAX, InvalidFrame, check_length
 from holdfast_partition_processor.model.ids import (
     PARTITION_KEY_BYTES,
     colocate_with_limit,
@@ -108,6 +108,9 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, proposal: pb
         outcome = pb.Notification(completion_id=number, failure=proposal.failure).SerializeToString()
     else:
         outcome = completion(number, proposal.value, None)
+    if details := proposal.details:
+        check_length("ProposeRunCompletion", "the field details", len(details), STEP_DETAILS_BYTES_MAX)
+        outcome += pb.Notification(details=details).SerializeToString()
     update.complete(context, _RUN_COMPLETION, number, outcome)
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import log_lines, streams
+from holdfast_partition_processor.machine.journal import log_lines, step_records, streams
 from holdfast_partition_processor.machine.journal.commands import apply_command, apply_proposal
 from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.machine.journal.validation import validate
@@ -117,6 +117,8 @@ def _proposal(
         step_permits.release(context, update, message.result_completion_id)
     if update.row.failed_steps:
         step_failures.forget(context, update, message.result_completion_id)
+    if update.row.has_step_records:
+        step_records.forget(context, update, message.result_completion_id)
 
 
 def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
@@ -140,6 +142,11 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
         context, update, report
     ),
+    MessageType.STEP_START: lambda context, update, _, message: step_records.apply_start(context, update, message),
+    MessageType.STEP_PROGRESS: lambda context, update, _, message: step_records.apply_progress(
+        context, update, message
+    ),
+    MessageType.STEP_SETTLEMENT: lambda context, update, _, message: step_permits.settle(context, update, message),
     MessageType.ITEMS: lambda context, update, frame, message: streams.emit(context, update, message),
     MessageType.LOG: lambda context, update, frame, message: log_lines.store(context, update, frame.body),
 }

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.frame_body import (
     PROMISE_NAME_BYTES_MAX,
     SIGNAL_NAME_BYTES_MAX,
     STATE_KEY_BYTES_MAX,
+    STEP_PROGRESS_BYTES_MAX,
     InvalidFrame,
     check_length,
     decode,
@@ -114,9 +115,14 @@ def _check_call(name: str, message: CallMessage) -> None:
         _check_scope(name, message.scope, message.limit_key)
 
 
-def _check_step_limit(name: str, message: ep.StepLimit) -> None:
+def _check_step(name: str, message: Any) -> None:
     if not message.step:
         raise InvalidFrame(f"{name}: no step is named")
+
+
+def _check_step_progress(name: str, message: ep.StepProgress) -> None:
+    _check_step(name, message)
+    check_length(name, "the value", len(message.value), STEP_PROGRESS_BYTES_MAX)
 
 
 def _check_step_report(name: str, message: ep.StepReport) -> None:
@@ -250,7 +256,10 @@ RULES: Mapping[int, Rule] = {
     M.END: Rule("End", pb.EndMessage),
     M.PROPOSE_RUN_COMPLETION: Rule("ProposeRunCompletion", pb.ProposeRunCompletionMessage, _check_result),
     M.ITEMS: Rule("Items", ep.Items, _check_items),
-    M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _check_step_limit),
+    M.STEP_LIMIT: Rule("StepLimit", ep.StepLimit, _check_step),
+    M.STEP_START: Rule("StepStart", ep.StepStart, _check_step),
+    M.STEP_PROGRESS: Rule("StepProgress", ep.StepProgress, _check_step_progress),
+    M.STEP_SETTLEMENT: Rule("StepSettlement", ep.StepSettlement, _check_step),
     M.STEP_REPORT: Rule("StepReport", ep.StepReport, _check_step_report),
     M.CHECKPOINT: Rule("Checkpoint", ep.Checkpoint),
 }

@@ -34,6 +34,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
 from holdfast_partition_processor.model.flow import (
+    PAUSE_MS_MAX,
     PRIORITY_FIRST,
     PRIORITY_LAST,
     PRIORITY_RESUMED,
@@ -138,12 +139,14 @@ def leave_step(context: ApplyContext, invocation_id: bytes, permit: StepPermit) 
     send(context, c.LeaveLimit(limit_id(permit.name), invocation_id if permit.waits_since_ms else b"", permit.step))
 
 
-def send(context: ApplyContext, command: c.LeaveLimit | c.RetainPermit) -> None:
+def send(context: ApplyContext, command: c.LeaveLimit | c.RetainPermit | c.SettleLimit) -> None:
     """Deliver a command to its limit: immediately if this partition owns the limit, and otherwise as a message."""
     if partition_of_id(command.id, context.partitions) != context.partition:
         context.send(command)
     elif isinstance(command, c.LeaveLimit):
         apply_leave_limit(context, command)
+    elif isinstance(command, c.SettleLimit):
+        apply_settle_limit(context, command)
     else:
         apply_retain_permit(context, command)
 
@@ -165,7 +168,14 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
 def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
     """Grant a permit to a requester in another partition, or queue the request."""
     if len(command.id) == len(command.requester) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
-        context.send(c.LimitTaken(command.requester, command.id, command.step))
+        slot_ms = granted_slot(context, command)
+        context.send(c.LimitTaken(command.requester, command.id, command.step, command.weight, slot_ms))
+
+
+def granted_slot(context: ApplyContext, request: c.TakeLimit) -> int:
+    """Return the slot of the rate that has the weight of a request which this partition has just granted, or 0."""
+    state = context.storage.get(t.LIMITS, b"", request.id) if request.weight else None
+    return 0 if state is None else rate.slot_of(state, request.weight)
 
 
 def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
@@ -175,8 +185,8 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
         record_step_declaration(context, request.id, use)
         use = replace(use, version=0)  # The rules decide whether the step's numbers count.
     state = _state(context, request.id, use)
-    if _can_grant(context, state, request.counts):
-        context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request.counts))
+    if _can_grant(context, state, request):
+        context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request))
         return True
     queued = context.storage.get(t.LIMIT_POSITIONS, request.id, _waiter_key(request.requester, request.step))
     if queued is None:  # Otherwise it is still queued from an earlier request.
@@ -227,6 +237,18 @@ def apply_retain_permit(context: ApplyContext, command: c.RetainPermit) -> None:
         context.storage.put(t.LIMITS, b"", command.id, replace(state, used=state.used + 1))
 
 
+def apply_settle_limit(context: ApplyContext, command: c.SettleLimit) -> None:
+    """Correct a step's weight, and pause the limit if the step asks for that."""
+    state = context.storage.get(t.LIMITS, b"", command.id)
+    if state is None:  # It exists while the sender holds a permit.
+        return
+    state = rate.settled(_current(context, command.id, state), context.now_ms, command.change, command.slot_ms)
+    if command.pause_ms > 0:
+        until_ms = t.clamp_time(context.now_ms + min(command.pause_ms, PAUSE_MS_MAX))
+        state = replace(state, paused_until_ms=max(state.paused_until_ms, until_ms))
+    _store(context, command.id, state)
+
+
 def apply_change_limit(context: ApplyContext, command: c.ChangeLimit) -> None:
     """Update the numbers of a limit that is in use: from the partition's rules, or from the command if it has none."""
     state = context.storage.get(t.LIMITS, b"", command.id)
@@ -248,7 +270,7 @@ def on_timer(context: ApplyContext, limit: bytes) -> None:
 
 def _store(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     """Store a limit's row, or delete it if it is idle. Mark it for `serve_freed_limits` if that has work to do."""
-    if not (state.used or state.waiting or state.starts or state.wake_ms):
+    if not (state.used or state.waiting or state.starts or state.wake_ms or state.paused_until_ms):
         context.storage.delete(t.LIMITS, b"", limit)
         return
     context.storage.put(t.LIMITS, b"", limit, state)
@@ -271,6 +293,8 @@ def serve_freed_limits(context: ApplyContext) -> None:
 
 def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     """Grant permits to the first waiters of one limit. Then set its timer, or delete its row if it is idle."""
+    if 0 < state.paused_until_ms <= context.now_ms:
+        state = replace(state, paused_until_ms=0)
     numbers = state.limit
     available = SERVED_PER_PASS_MAX
     if numbers.at_once is not None:
@@ -281,27 +305,28 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     rounds = list(state.rounds or _NO_ROUNDS)
     waiters = context.storage.scan(t.LIMIT_QUEUE, limit, limit=available) if state.waiting and available > 0 else ()
     for position, waiter in list(waiters):
-        if waiter.counts and numbers.has_rate:
-            due_ms = rate.due_ms(state, numbers, context.now_ms)
+        if waiter.counts and (numbers.has_rate or state.paused_until_ms):
+            due_ms = rate.due_ms(state, numbers, context.now_ms, waiter.weight)
             if due_ms:
                 break
-            starts, paced_us = rate.started(state, numbers, context.now_ms)
+            starts, paced_us = rate.started(state, numbers, context.now_ms, waiter.weight)
             state = replace(state, starts=starts, paced_us=paced_us)
         served += 1
         rounds[position[0]] = int.from_bytes(position[1:9], "big")
         _dequeue(context, limit, position, waiter)
-        context.send(c.LimitTaken(waiter.id, limit, waiter.step))
+        context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
     if served:
         state = replace(state, used=state.used + served, waiting=state.waiting - served, rounds=tuple(rounds))
         if state.waiting:
             context.actions.append(LimitServed(limit, served))
     if not state.used and not state.waiting:
-        if not state.starts or state.starts[-1][0] <= context.now_ms:
+        # The row can be deleted when its last start has left the window, and its pause is over.
+        due_ms = max(state.starts[-1][0] if state.starts else 0, state.paused_until_ms)
+        if not due_ms or due_ms <= context.now_ms:
             if state.wake_ms:
                 context.drop_timer(state.wake_ms, t.timer(TimerKind.LIMIT, limit))
             context.storage.delete(t.LIMITS, b"", limit)
             return
-        due_ms = state.starts[-1][0]  # The row can be deleted when its last start has left the window.
     elif not due_ms and state.waiting and _has_free_permit(state, numbers):
         due_ms = max(context.now_ms, 1)  # Continue in a later entry, after other commands.
     if due_ms and (not state.wake_ms or due_ms < state.wake_ms):
@@ -320,18 +345,21 @@ def _has_free_permit(state: LimitState, limit: Limit) -> bool:
     return limit.at_once is None or state.used < limit.at_once
 
 
-def _can_grant(context: ApplyContext, state: LimitState, counts: bool = True) -> bool:
+def _can_grant(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> bool:
     """Return whether a new request can be granted immediately."""
     if state.waiting:
         return False
     limit = state.limit
-    return _has_free_permit(state, limit) and not (counts and limit.rate and rate.due_ms(state, limit, context.now_ms))
+    is_timed = request.counts and (limit.rate or state.paused_until_ms)
+    return _has_free_permit(state, limit) and not (
+        is_timed and rate.due_ms(state, limit, context.now_ms, request.weight)
+    )
 
 
-def _with_permit_granted(context: ApplyContext, state: LimitState, counts: bool) -> LimitState:
+def _with_permit_granted(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> LimitState:
     limit = state.limit
-    if counts and limit.rate and limit.has_rate:
-        starts, paced_us = rate.started(state, limit, context.now_ms)
+    if request.counts and limit.rate and limit.has_rate:
+        starts, paced_us = rate.started(state, limit, context.now_ms, request.weight)
         return replace(state, used=state.used + 1, starts=starts, paced_us=paced_us)
     return replace(state, used=state.used + 1)
 
@@ -351,9 +379,8 @@ def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> 
     context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(1 if share is None else share.waiting + 1, round_))
     number = state.last + 1
     position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
-    context.storage.put(
-        t.LIMIT_QUEUE, limit, position, Waiter(request.requester, context.now_ms, key, request.counts, request.step)
-    )
+    waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight)
+    context.storage.put(t.LIMIT_QUEUE, limit, position, waiter)
     context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step), position)
     return replace(state, waiting=state.waiting + 1, last=number)
 

@@ -10,6 +10,9 @@
 When the attempt ends, `InvocationUpdate.save` releases the permits of its steps, unless they are detached. The next
 attempt requests them again.
 
+A step with a *weight* counts as that much against the limit's rate, and sends a StepSettlement before its permit is
+released. Without one, as after a crash, the weight stays counted.
+
 A *permit* is the right to run under a concurrency or rate limit. A *flow* holds limits (``uses``), a priority and a
 fairness key. A step is *detached* if it keeps running in the app after its attempt has lost the connection.
 """
@@ -23,7 +26,15 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import LimitWaited, StepAdmitted
-from holdfast_partition_processor.model.flow import PRIORITY_RESUMED, Flow, StepPermit, Use
+from holdfast_partition_processor.model.flow import (
+    NAME_CHARACTERS_MAX,
+    PAUSE_MS_MAX,
+    PRIORITY_RESUMED,
+    RATE_MAX,
+    Flow,
+    StepPermit,
+    Use,
+)
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto import endpoint_pb2 as ep
@@ -47,7 +58,10 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         return
     use = flow.uses[0] if flow is not None and flow.uses else None
     existing = _permit_of(update, number)
-    if existing is not None and (use is None or existing.name != use.name):
+    weight = min(message.weight, RATE_MAX) if message.HasField("weight") else None
+    # A permit that is retained from a lost attempt covers the weight of that execution only.
+    is_spent = weight is not None and existing is not None and not (existing.waits_since_ms or message.adopted)
+    if existing is not None and (use is None or existing.name != use.name or is_spent):
         release(context, update, number)
         existing = None
     if use is not None and context.format >= 3:
@@ -60,8 +74,12 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     ):
         if len(update.steps) >= STEP_PERMITS_MAX:
             raise InvalidFrame(f"StepLimit: {STEP_PERMITS_MAX} steps of this attempt have room or wait for it already")
-        request = c.TakeLimit(limit_id(use.name), update.id, use, *_queue_position(context, own or Flow()), step=number)
-        existing = StepPermit(number, use.name, 0 if permits.acquire(context, request) else max(context.now_ms, 1))
+        position = _queue_position(context, own or Flow())
+        request = c.TakeLimit(limit_id(use.name), update.id, use, *position, step=number, weight=weight)
+        if permits.acquire(context, request):
+            existing = StepPermit(number, use.name, 0, weight, permits.granted_slot(context, request))
+        else:
+            existing = StepPermit(number, use.name, max(context.now_ms, 1), weight)
         update.steps = (*update.steps, existing)
     if existing is None or not existing.waits_since_ms:
         context.actions.append(StepAdmitted(update.id, update.row.attempt, number))
@@ -97,14 +115,35 @@ def release(context: ApplyContext, update: InvocationUpdate, number: int) -> Non
         permits.leave_step(context, update.id, permit)
 
 
+def settle(context: ApplyContext, update: InvocationUpdate, message: ep.StepSettlement) -> None:
+    """Pass the weight that a step has used, and the pause that it requests, on to its limit.
+
+    The permit remembers the new weight, so an attempt that adopts the step may repeat the settlement.
+    """
+    name = message.limit[:NAME_CHARACTERS_MAX]
+    permit, change, slot_ms = _permit_of(update, message.step), 0, 0
+    if message.HasField("weight"):
+        weight = min(message.weight, RATE_MAX)
+        if permit is None or permit.weight is None or permit.waits_since_ms or permit.name != name:
+            change = max(0, weight - message.reserved)  # The permit was lost with an attempt, and so was its slot.
+        else:
+            change, slot_ms = weight - permit.weight, permit.slot_ms
+            update.steps = tuple([replace(each, weight=weight) if each is permit else each for each in update.steps])
+    if change or message.pause_ms:
+        pause_ms = min(message.pause_ms, PAUSE_MS_MAX)
+        permits.send(context, c.SettleLimit(limit_id(name), change, slot_ms, pause_ms))
+
+
 def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None:
     """Let a waiting step start with its granted permit. Release the permit if the step no longer waits for it."""
     update = load(context, command.id)
     permit = None if update is None else _permit_of(update, command.step)
     if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:
+        if command.weight:
+            context.send(c.SettleLimit(command.limit, -min(max(command.weight, 0), RATE_MAX), command.slot_ms))
         context.send(c.LeaveLimit(command.limit))
         return
-    granted = replace(permit, waits_since_ms=0)
+    granted = replace(permit, waits_since_ms=0, slot_ms=command.slot_ms)
     update.steps = tuple([granted if each is permit else each for each in update.steps])
     update.save(context, update.row.status)
     context.actions.append(LimitWaited(update.row.target.service, context.now_ms - permit.waits_since_ms))

@@ -16,9 +16,13 @@ from typing import Any, Protocol
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
+from holdfast._handler.steps import at_most_once
 from holdfast._handler.steps.detached import is_same_step
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.items import move_items
+from holdfast._handler.steps.notes import StepNotes
+from holdfast._handler.steps.progress_sender import ProgressSender
+from holdfast._handler.steps.retry_after import requested_delay_ms
 from holdfast._handler.steps.step import Step
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
@@ -26,7 +30,7 @@ from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
+from holdfast_proto.framing import HEADER, HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
 
 
 class StepOwner(ActiveAttempt, Protocol):
@@ -38,8 +42,15 @@ class StepOwner(ActiveAttempt, Protocol):
         """Retract the items that earlier executions of the step have emitted."""
         ...
 
-    def send_limit_request(self, step: Step, acquire: bool) -> None:
+    def send_limit_request(self, step: Step, acquire: bool, adopted: bool = False) -> None:
         """Request or release the step's permit under a cluster-wide limit. Raises RetryableError."""
+        ...
+
+    def send_frames(self, frames: list[bytes]) -> None: ...
+
+    @property
+    def has_step_extensions(self) -> bool:
+        """Whether the node can store a step's start, progress, weight and details."""
         ...
 
     def report_thread(self, step: Step) -> None:
@@ -73,6 +84,7 @@ class StepOwner(ActiveAttempt, Protocol):
         ...
 
 
+UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 
@@ -86,14 +98,17 @@ class AttemptSteps:
         "_detached",
         "_executing",
         "_executor",
+        "_frame_bytes_max",
         "_invocation",
         "_owner",
         "_permit_requests",
         "_proposed",
         "_results",
+        "_starting",
         "_unrequested",
         "_value_bytes_max",
         "_waiting_for_others",
+        "progress",
     )  # fmt: skip
 
     def __init__(
@@ -111,6 +126,7 @@ class AttemptSteps:
         self._invocation = invocation
         self._detached = executor.detached
         self._detached.owners[invocation.id] = owner.supersede
+        self._frame_bytes_max = frame_bytes_max
         self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
         self._executing: set[Step] = set()
         self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
@@ -119,6 +135,9 @@ class AttemptSteps:
         self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
         self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
+        self._starting: dict[int, Step] | None = None  # steps that run at most once, and wait for the node's answer
+        self.progress: ProgressSender | None = None
+        """None until a step records progress."""
 
     def __bool__(self) -> bool:
         """Return whether a step runs, or waits to run again."""
@@ -136,8 +155,8 @@ class AttemptSteps:
 
     @property
     def only_awaits_permits(self) -> bool:
-        """Whether steps wait for permits while no step runs."""
-        waiting = {*self.awaiting_permit}
+        """Whether steps wait for permits, or for the permission to start, while no step runs."""
+        waiting = {*self.awaiting_permit, *(self._starting or ())}
         if not waiting:
             return False
         waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
@@ -169,7 +188,9 @@ class AttemptSteps:
         Return the issued steps that still have to be started."""
         unmatched = {step.completion_id: step for step in issued}
         same = [old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new)]
-        self._adopted = move_items(same, self._owner)
+        for old in same:
+            unmatched[old.completion_id].start_token = old.start_token
+        self._adopted = move_items([old for old in same if not old.start_token], self._owner)
         for step in set(detached).difference(self._adopted):
             self._executor.cancel(step)
         for step in self._adopted:
@@ -186,7 +207,13 @@ class AttemptSteps:
         for step in self._adopted:
             if step not in self._executing:
                 return  # The failure of another step has ended the attempt.
+            notes = _notes(step)
+            if notes is not None and notes.progress is not None and self._owner.has_step_extensions:
+                sender = self._owner.progress_sender()
+                assert sender is not None, "the attempt is running"
+                sender.add(step.completion_id, notes)
             if step.proposal:  # Its decoded value is gone, so the node has to send it back.
+                self._settle(step, pause_ms=0)
                 step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:])
                 self._propose(step)
             elif step.outcome is not None:
@@ -194,9 +221,8 @@ class AttemptSteps:
                 self._done(step, *outcome)
             elif step.limit is not None and step.limit.name:
                 self._permit_requests[step.completion_id] = None
-                self._owner.send_limit_request(
-                    step, acquire=True
-                )  # The node has retained the permit, or counts the step again.
+                # The node has retained the permit, or counts the step again.
+                self._owner.send_limit_request(step, acquire=True, adopted=True)
 
     def start(self, steps: list[Step]) -> None:
         self.release_recorded()
@@ -229,8 +255,35 @@ class AttemptSteps:
                 self._execute(step)
 
     def _execute(self, step: Step) -> None:
+        if step.at_most_once:
+            self._request_start(step)
+            return
         step.on_end = self._done
         self._executor.start(step, _deliver)
+
+    def _request_start(self, step: Step) -> None:
+        if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
+            self._owner.fail(RetryableError(f"cannot run a step at most once {UNTIL_UPGRADED}"))
+            return
+        if self._starting is None:
+            self._starting = {}
+        self._starting[step.completion_id] = step
+        self._owner.send_frames([at_most_once.request_frame(step)])
+
+    def start_decided(self, answer: ep.StepStart) -> bool:
+        """Execute or fail a step that runs at most once, as the node answers. Return whether it was waiting."""
+        starting = self._starting or {}
+        step = starting.get(answer.step)
+        if step is None or answer.token not in (0, step.start_token):
+            return False
+        del starting[answer.step]
+        step.start_token = 0
+        if answer.refused:
+            self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
+        else:
+            step.on_end = self._done
+            self._executor.start(step, _deliver)
+        return True
 
     def _request_next_permit(self, step: Step) -> None:
         """Forget the step's permit request, and send the next queued request in its place."""
@@ -284,13 +337,19 @@ class AttemptSteps:
             step.invocation.active_attempt = None
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self._executing:
-            if detach and step.has_started and not step.is_backing_off:
+            # A step that runs at most once has used up its start even while it waits for a thread.
+            is_started = step.has_started or (step.at_most_once and step.on_end is not None)
+            if detach and is_started and not step.is_backing_off:
                 retained.append(step)
             else:
                 self._executor.cancel(step)
+                if detach and step.start_token:
+                    retained.append(step)  # Only its token is passed on.
         if retained:
             self._detached.keep(self._invocation, retained)
-        self._unrequested = None
+        if self.progress is not None:
+            self.progress.close()
+        self._unrequested = self._starting = None
         for steps in (
             self._executing,
             self._waiting_for_others,
@@ -309,13 +368,20 @@ class AttemptSteps:
         """Forget the results that the handler has received. They are recorded in the order of their proposals."""
         proposed = self._proposed
         while proposed and proposed[0].is_settled:
-            _forget_items(proposed.popleft())
+            step = proposed.popleft()
+            _forget_items(step)
+            if step.invocation.notes is not None:
+                step.invocation.notes.pop(step.completion_id, None)
 
     def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
         """Handle the outcome of an execution.
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
+        if error is not None or step.invocation.notes is not None:
+            error = self._report_execution(step, error)
+            if step.cancelled:
+                return  # The codec has failed on the step's progress, which ended the attempt.
         if step.job is not None and step.thread_runs:  # It has timed out.
             self._owner.report_thread(step)
         try:
@@ -325,6 +391,37 @@ class AttemptSteps:
                 self._failed(step, with_advice(error))
         except Exception as problem:  # noqa: BLE001 - it is reported
             self._failed(step, with_advice(problem))
+
+    def _report_execution(self, step: Step, error: BaseException | None) -> BaseException | None:
+        """Send the progress and the settlement of an execution that has ended. Return the error to handle."""
+        try:
+            step.requested_ms = None if error is None else requested_delay_ms(error, step.retry_after)
+        except UsageError as problem:
+            step.requested_ms, error = None, problem
+        self._settle(step, pause_ms=(step.requested_ms or 0) if step.pauses_limit else 0)
+        if self.progress is not None:
+            self.progress.flush(step.completion_id)
+        return error
+
+    def _settle(self, step: Step, pause_ms: int) -> None:
+        notes = _notes(step)
+        weight = None if notes is None or step.weight is None else notes.weight
+        if (weight is not None or pause_ms) and step.limit is not None and self._owner.has_step_extensions:
+            message = ep.StepSettlement(
+                step=step.completion_id, limit=step.limit.name, reserved=step.weight, weight=weight, pause_ms=pause_ms
+            )
+            self._owner.send_frames([encode_frame(MessageType.STEP_SETTLEMENT, message.SerializeToString())])
+
+    def _add_details(self, step: Step) -> None:
+        """Add the step's details to its proposal, if the node can store them and they fit beside the result."""
+        notes = _notes(step)
+        if notes is None or not notes.details or not self._owner.has_step_extensions:
+            return
+        details = pb.StepDetails(details=list(notes.details.values())).SerializeToString()
+        code, flags, size = HEADER.unpack_from(step.proposal)
+        field = pb.ProposeRunCompletionMessage(details=details).SerializeToString()
+        if size + len(field) <= self._frame_bytes_max:
+            step.proposal = encode_frame(code, step.proposal[HEADER_BYTES:] + field, flags)
 
     def _succeeded(self, step: Step, value: Any) -> None:
         """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
@@ -352,9 +449,16 @@ class AttemptSteps:
         if self._results is not None:
             self._results[step.completion_id], flags = decoded, REQUESTED_ACK
         step.proposal = commands.proposal_frame(step.completion_id, content, flags)
+        if step.invocation.notes is not None:
+            self._add_details(step)
         self._propose(step)
 
     def _failed(self, step: Step, error: BaseException) -> None:
+        if step.at_most_once:
+            if step.may_have_run:
+                self._fail_for_good(step, error)
+                return
+            self._owner.send_frames([at_most_once.withdrawal_frame(step)])  # For example, a resource did not open.
         if (
             is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)
         ) and not step.is_last_attempt:
@@ -368,6 +472,17 @@ class AttemptSteps:
         else:
             self._propose_failure(step, failure, error)
 
+    def _fail_for_good(self, step: Step, error: BaseException) -> None:
+        """Propose the failure of a step that runs at most once, whatever the error."""
+        if step.has_timed_out:
+            reason = f"it took longer than {step.timeout_seconds:g} s"
+            self._propose_failure(step, at_most_once.unknown_outcome(step, reason))
+            return
+        failure = wire.terminal_cause(error)
+        if failure is None:
+            failure = TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
+        self._propose_failure(step, failure, error)
+
     def _propose_failure(self, step: Step, failure: TerminalError, raised: BaseException | None = None) -> None:
         """Propose the step's failure, with the exception that it ``raised`` if the step declares that."""
         proposal = pb.ProposeRunCompletionMessage(
@@ -376,6 +491,7 @@ class AttemptSteps:
         if raised is not None and step.raises is not None and raised in step.raises:
             proposal.failure.metadata.append(step.raises.record(raised))
         step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
+        self._add_details(step)
         self._propose(step)
 
     def _propose(self, step: Step) -> None:
@@ -390,7 +506,7 @@ class AttemptSteps:
         step.failures += 1
         if not step.is_last_attempt and _is_final(step, error):
             return TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
-        if not step.is_last_attempt and _may_retry(step, error, self._elapsed_ms(step)):
+        if not step.is_last_attempt and _may_retry(step, self._elapsed_ms(step)):
             return None
         message = wire.format_error(error)
         return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {message}")
@@ -444,8 +560,10 @@ class AttemptSteps:
             self._owner.send_report(ep.StepReport())
 
     def _restart(self, step: Step) -> None:
-        step.is_backing_off = step.has_started = False
+        step.is_backing_off = step.has_started = step.has_timed_out = False
         _forget_items(step)
+        if (notes := _notes(step)) is not None:
+            notes.details, notes.weight = {}, None
         self._owner.retract_items(step)
 
     def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
@@ -467,13 +585,15 @@ class AttemptSteps:
         step.task = self._executor.call_later(delay_ms, partial(self._start, step))
 
     def _own_delay_ms(self, step: Step) -> int | None:
-        """Return the back-off by the step's own policy, if it has one. It ends no later than ``max_duration``."""
-        if step.retry is None:
+        """Return the back-off by the step's own policy, which ends no later than ``max_duration``, or the delay that
+        its failure asks for if that is longer. Return None to leave the back-off to the handler's policy."""
+        if step.retry is None and step.requested_ms is None:
             return None
-        delay_ms = step.retry.delay_ms(step.failures)
-        if step.retry.max_duration is None:
-            return delay_ms
-        return max(0, min(delay_ms, to_ms(step.retry.max_duration) - self._elapsed_ms(step)))
+        policy = step.retry or RetryPolicy()
+        delay_ms = policy.delay_ms(step.failures)
+        if policy.max_duration is not None:
+            delay_ms = min(delay_ms, to_ms(policy.max_duration) - self._elapsed_ms(step))
+        return max(delay_ms, step.requested_ms or 0)
 
     def _elapsed_ms(self, step: Step) -> int:
         return max(0, step.elapsed_ms + self._executor.now_ms() - step.started_ms)
@@ -503,10 +623,13 @@ def _is_final(step: Step, error: BaseException) -> bool:
     return not step.raises.should_retry(error, default=is_retried)
 
 
-def _may_retry(step: Step, error: BaseException, elapsed_ms: int) -> bool:
+def _may_retry(step: Step, elapsed_ms: int) -> bool:
     """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
-    requested_ms = (error.after_ms or 0) if isinstance(error, RetryableError) else 0
-    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + requested_ms)
+    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
+
+
+def _notes(step: Step) -> StepNotes | None:
+    return None if step.invocation.notes is None else step.invocation.notes.get(step.completion_id)
 
 
 def _forget_items(step: Step) -> None:

@@ -104,7 +104,7 @@ class DetachedSteps:
         """Cancel the steps that still run, since their invocation probably continues in another process."""
         entry = self._entries[invocation_id]
         for step in entry.steps:
-            if step.outcome is None and not step.proposal:
+            if step.outcome is None and not step.proposal and not step.cancelled:
                 logger.warning(
                     "step %s of %s (%s) is cancelled: no attempt has reached this process for %d s",
                     step.name,

@@ -155,6 +155,7 @@ class StepExecutor:
                 return await step.around(partial(self._function, step), self.resources)
         except TimeoutError:
             if timeout.expired():
+                step.has_timed_out = True
                 raise TimeoutError(f"step {step.name!r} took longer than {step.timeout_seconds:g} s") from None
             raise
         finally:
@@ -167,6 +168,8 @@ class StepExecutor:
     async def _function(self, step: Step) -> Any:
         """Open the step's resources and call its function, from within a task."""
         resources = await self.resources.of(needed_by(step.function, step.args, step.kwargs))
+        if step.at_most_once and step.may_have_run:
+            raise UsageError(f"an interceptor called step {step.name!r} a second time, but it runs at most once")
         step.kwargs = {**step.kwargs, **resources}
         if inspect.iscoroutinefunction(step.function):
             step.has_started = True

@@ -11,23 +11,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import operator
 from collections.abc import Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from types import FunctionType, MethodType
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import msgspec
 
+from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.resources import needs_resources
+from holdfast._handler.steps.retry_after import from_headers
 from holdfast._handler.threads import Job, describe
 from holdfast._values.hints import result_serde
 from holdfast._values.wire import Decode, validate_name, value_decoder
 from holdfast.context import Future, StepOptions
+from holdfast.errors import UsageError
 from holdfast.limit import Limit
-from holdfast.retry_policy import RetryPolicy, to_ms
+from holdfast.retry_policy import RetryPolicy, When, to_ms
 from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
@@ -127,11 +131,23 @@ class Step(msgspec.Struct, eq=False):
     on_end: StepDone | None = None  # callback of the current owner: an attempt, or DetachedSteps
     outcome: tuple[Any, BaseException | None] | None = None  # result or error, if it ended while it was detached
     proposal: bytes = b""  # the frame with its result, once that was sent
+    retry_after: Callable[[Any], When | None] | None = None
+    requested_ms: int | None = None  # the delay that its last failure has asked for
+    pauses_limit: bool = False
+    weight: int | None = None
+    at_most_once: bool = False
+    start_token: int = 0  # with `at_most_once`, the token of a request to start that has no answer yet
+    has_timed_out: bool = False
 
     @property
     def is_settled(self) -> bool:
         """Whether the handler has received its result, or has stopped waiting for it."""
         return self.future is not None and self.future.done()
+
+    @property
+    def may_have_run(self) -> bool:
+        """Whether its function was called, or handed to a thread."""
+        return self.has_started or self.job is not None
 
     @property
     def thread_runs(self) -> bool:
@@ -163,7 +179,54 @@ def new_step(
             step.limit = _limit_of(options)
         if not (step.retry is None or isinstance(step.retry, RetryPolicy)):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"retry must be a RetryPolicy, such as RetryPolicy(max_attempts=3), got {step.retry!r}")
+        if not _RARE_OPTIONS.isdisjoint(options):
+            _set_rare_options(step, options)
     return step
+
+
+_RARE_OPTIONS = frozenset(("retry_after", "pause_limit", "weight", "at_most_once"))
+WEIGHT_MAX = 1_000_000_000
+"""The largest count of a rate."""
+
+
+def _set_rare_options(step: Step, options: StepOptions) -> None:
+    """Validate `_RARE_OPTIONS`, and store them in the step. Raises UsageError."""
+    retry_after: Any = options.get("retry_after")
+    if retry_after is True:
+        step.retry_after = from_headers
+    elif callable(retry_after) and not (isinstance(retry_after, type) or inspect.iscoroutinefunction(retry_after)):
+        step.retry_after = cast("Callable[[Any], When | None]", retry_after)
+    elif retry_after is not None and retry_after is not False:
+        raise UsageError(f"retry_after must be True or a plain function, got {retry_after!r}, in {caller()}")
+    for name in ("pause_limit", "at_most_once"):
+        if not isinstance(options.get(name), bool | None):
+            raise UsageError(f"{name} must be True or False, got {options.get(name)!r}, in {caller()}")
+    step.pauses_limit, step.at_most_once = bool(options.get("pause_limit")), bool(options.get("at_most_once"))
+    if (weight := options.get("weight")) is not None:
+        step.weight = check_weight(weight, "weight")
+    if (step.weight is not None or step.pauses_limit) and (step.limit is None or not step.limit.name):
+        option = "pause_limit" if step.weight is None else "weight"
+        raise UsageError(
+            f"{option} needs a limit with a name, such as Limit(name='model', rate='300/m'), in {caller()}"
+        )
+    if step.weight is not None and step.limit is not None and step.limit.at_once and not step.limit.rate:
+        raise UsageError(f"weight counts against a rate, but {step.limit!r} has none, in {caller()}")
+    sets_delay = step.retry_after is not None and not step.pauses_limit
+    if step.at_most_once and (step.retry is not None or options.get("retry_if") is not None or sets_delay):
+        raise UsageError(
+            f"a step with at_most_once is never retried, so it takes no retry, retry_if or retry_after, in {caller()}"
+        )
+
+
+def check_weight(weight: Any, what: str) -> int:
+    """Return a weight as an int. Raises UsageError."""
+    try:
+        number = -1 if isinstance(weight, bool) else operator.index(weight)
+    except TypeError:
+        number = -1
+    if not 0 <= number <= WEIGHT_MAX:
+        raise UsageError(f"{what} must be an integer from 0 to {WEIGHT_MAX:,}, got {weight!r}, in {caller()}")
+    return number
 
 
 def _limit_of(options: StepOptions) -> Limit | None:

@@ -1,0 +1,79 @@
+"""What steps without a result have stored for their next execution: their progress, and the fact that they started.
+
+A step has one row in STEP_RECORDS, which each report replaces and its result deletes, so storage does not grow with the
+number of reports. The rows of steps that never get a result are retained as long as the journal, for a restart.
+
+A step that runs at most once asks before it starts, and `apply` decides::
+
+    app                                   log
+    StepStart(step, token) ─────────────▶ no token, or the same one: store it ─▶ the step runs
+                                          another token: refuse ───────────────▶ it fails with OutcomeUnknown
+
+The answer is an action, so it leaves the node only when the token is durable. An app repeats a token if the answer was
+lost with its node, and otherwise chooses a new one. The step's Run command can't serve as the mark, because it is also
+stored for a step that is still queued under a limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.journal.notification import completion_key
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import StepStartDecided
+from holdfast_proto import endpoint_pb2 as ep
+
+_NO_RECORD = t.StepRecord()
+
+
+def apply_start(context: ApplyContext, update: InvocationUpdate, message: ep.StepStart) -> None:
+    """Record the start of a step unless it has started before, and answer. A token of 0 withdraws the start."""
+    step, token = message.step, message.token
+    record = _read(context, update, step)
+    is_refused = update.is_completed(context, step) or (token != 0 and record.start_token not in (0, token))
+    if not is_refused:
+        _write(context, update, step, replace(record, start_token=token))
+    if token:
+        context.actions.append(StepStartDecided(update.id, update.row.attempt, step, token, is_refused))
+
+
+def apply_progress(context: ApplyContext, update: InvocationUpdate, message: ep.StepProgress) -> None:
+    """Replace a step's progress. A task that the step has left behind may still report after the step's result."""
+    if not update.is_completed(context, message.step):
+        record = replace(_read(context, update, message.step), progress=message.value, progress_ms=context.now_ms)
+        _write(context, update, message.step, record)
+
+
+def forget(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
+    """Delete the record of a step that has its result."""
+    context.storage.delete(t.STEP_RECORDS, update.sub, completion_key(step))
+
+
+def purge(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Delete all records, together with the journal."""
+    context.storage.delete_group(t.STEP_RECORDS, update.sub)
+    update.row = replace(update.row, has_step_records=False)
+
+
+def copy(context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, steps: Iterable[int]) -> None:
+    """Copy the records of these steps to the invocation that restarts ``old``."""
+    for step in steps:
+        if (record := _read(context, old, step)) is not _NO_RECORD:
+            _write(context, new, step, record)
+
+
+def _read(context: ApplyContext, update: InvocationUpdate, step: int) -> t.StepRecord:
+    record = (
+        context.storage.get(t.STEP_RECORDS, update.sub, completion_key(step)) if update.row.has_step_records else None
+    )
+    return _NO_RECORD if record is None else record
+
+
+def _write(context: ApplyContext, update: InvocationUpdate, step: int, record: t.StepRecord) -> None:
+    context.storage.put(t.STEP_RECORDS, update.sub, completion_key(step), record)
+    if not update.row.has_step_records:
+        update.row = replace(update.row, has_step_records=True)

@@ -1,0 +1,50 @@
+"""Steps that run at most once: asking the node before they start, and the failure that reports an unknown outcome.
+
+The node stores a random *token* for the step before it allows the start, and refuses any other token. A token is used
+again only if its request got no answer, so a node that is lost at that moment does not make the outcome unknown.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+
+from holdfast._handler.steps.step import Step
+from holdfast._values import wire
+from holdfast.errors import OutcomeUnknown
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType, encode_frame
+
+_MARK = OutcomeUnknown().metadata
+"""The metadata by which the failure is recognised in a journal."""
+
+
+def request_frame(step: Step) -> bytes:
+    """Return the frame that asks to start the step."""
+    step.start_token = step.start_token or secrets.randbits(64) | 1
+    message = ep.StepStart(step=step.completion_id, token=step.start_token)
+    return encode_frame(MessageType.STEP_START, message.SerializeToString())
+
+
+def withdrawal_frame(step: Step) -> bytes:
+    """Return the frame that reports that the step's function was not called after all."""
+    return encode_frame(MessageType.STEP_START, ep.StepStart(step=step.completion_id).SerializeToString())
+
+
+def unknown_outcome(step: Step, reason: str) -> OutcomeUnknown:
+    return OutcomeUnknown(f"the outcome of step {step.name!r} is unknown: {reason}, and it runs at most once")
+
+
+def failure_decoder(other: Callable[[pb.Failure], Exception] | None) -> Callable[[pb.Failure], Exception]:
+    """Return the decoder for the failures of such a step. ``other`` decodes the exceptions that it declares."""
+
+    def decode(failure: pb.Failure) -> Exception:
+        terminal = wire.from_failure(failure)
+        if not _MARK.items() <= terminal.metadata.items():
+            return terminal if other is None else other(failure)
+        error = OutcomeUnknown(terminal.message, code=terminal.code)
+        error.metadata = terminal.metadata
+        return error
+
+    return decode

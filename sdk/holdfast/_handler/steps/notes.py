@@ -1,0 +1,19 @@
+"""What a running step has reported about itself. Its attempt sends that to the node.
+
+Notes are stored in the `Invocation` that created the step, so they follow a step that a later attempt adopts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from holdfast_proto import protocol_pb2 as pb
+
+
+@dataclass(slots=True)
+class StepNotes:
+    """The notes of one step. Only the progress is passed on to its next execution."""
+
+    details: dict[str, pb.Attribute] = field(default_factory=dict[str, pb.Attribute])
+    weight: int | None = None  # the weight that it has actually used
+    progress: bytes | None = None

@@ -1,0 +1,63 @@
+"""Finds the delay that a step's exception asks for, such as the Retry-After header of a provider's response."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values.wire import format_error
+from holdfast.errors import RetryableError, UsageError, time_until_ms
+from holdfast.retry_policy import When
+
+logger = SdkLogger()
+
+DELAY_MS_MAX = 86_400_000
+"""Longest delay that is taken from ``retry_after``, so that a wrong header can't stop a step for good."""
+CAUSES_MAX = 10
+"""Most exceptions in a chain of causes that are searched for headers."""
+
+
+def requested_delay_ms(error: BaseException, retry_after: Callable[[Any], When | None] | None) -> int | None:
+    """Return the delay that ``error`` asks for, or None. Raises UsageError if the step's ``retry_after`` fails."""
+    if isinstance(error, RetryableError) and error.after_ms is not None:
+        return error.after_ms
+    if retry_after is None:
+        return None
+    try:
+        after = retry_after(error)
+    except Exception as problem:
+        raise UsageError(f"retry_after raised {format_error(problem)} for {format_error(error)}") from problem
+    try:
+        return None if after is None else min(time_until_ms(after), DELAY_MS_MAX)
+    except (TypeError, ValueError, OverflowError) as problem:  # An invalid header must not hide the step's error.
+        logger.warning("the retry policy sets the delay, because the result of retry_after is invalid: %s", problem)
+        return None
+
+
+def from_headers(error: BaseException) -> When | None:
+    """Return the delay in the response headers of an exception or of its causes.
+
+    The errors of httpx, requests and the model providers' clients have ``response.headers``; those of aiohttp and
+    urllib have ``headers``. OpenAI and Azure send the more precise ``retry-after-ms``."""
+    cause: BaseException | None = error
+    for _ in range(CAUSES_MAX):
+        if cause is None:
+            break
+        for holder in (_attribute(cause, "response"), cause):
+            if (items := _attribute(_attribute(holder, "headers"), "items")) is None:
+                continue
+            headers = {str(name).lower(): str(value).strip() for name, value in items()}
+            if (milliseconds := headers.get("retry-after-ms", "")).replace(".", "", 1).isdecimal():
+                return float(milliseconds) / 1000
+            if text := headers.get("retry-after"):
+                return text
+        cause = cause.__cause__
+    return None
+
+
+def _attribute(holder: object, name: str) -> Any:
+    try:
+        return getattr(holder, name)
+    except Exception:  # noqa: BLE001 - a property of a foreign exception may raise anything if it has no value
+        return None

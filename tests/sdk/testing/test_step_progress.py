@@ -1,0 +1,169 @@
+"""A step continues from the progress that it has recorded."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from holdfast import RetryPolicy, TerminalError, UsageError, last_progress, record_progress
+from holdfast.testing import Engine
+from holdfast_cluster.cli.invocations.timeline import show_detail
+from holdfast_partition_processor.machine.journal import step_records as machine
+from tests.sdk.testing.step_tools import add_old_node, detail_of, pass_time, step_records
+from tests.sdk.testing.test_codec import Scrambled
+from tests.sdk.testing.test_detached_steps import Gate, interrupt, serving, start
+from tests.waiting import until
+
+
+@dataclass
+class Cursor:
+    page: int
+    token: str = "secret"
+
+
+class Export:
+    """Steps that export five pages, and wait at the gate before the fourth."""
+
+    def __init__(self) -> None:
+        self.gate, self.pages = Gate(), []
+
+    async def waits(self) -> str:
+        for page in range(last_progress(Cursor, Cursor(0)).page, 5):
+            if page == 3:
+                await self.gate.waits()
+            self.pages.append(page)
+            await record_progress(Cursor(page + 1))
+        return "exported"
+
+    def blocks(self) -> str:
+        for page in range(last_progress(Cursor, Cursor(0)).page, 5):
+            if page == 3 and self.gate.blocks() == "stopped":
+                break
+            self.pages.append(page)
+            record_progress(Cursor(page + 1))
+        return "exported"
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+@pytest.mark.parametrize("codec", [None, Scrambled()])
+async def test_a_step_continues_after_a_crash_of_app_and_node(kind, codec) -> None:
+    export = Export()
+    service, do = serving(getattr(export, kind))
+    async with Engine([service], codec=codec) as engine:
+        handle = await start(engine, do, export.gate)
+        (record,) = step_records(engine)
+        assert (b"secret" in record.progress) == (codec is None)
+        await engine.crash("app")
+        await engine.crash("node")
+        await until(lambda: export.gate.stopped == 1)
+        export.gate.open.set()
+        assert await handle.result() == "exported"
+        assert (export.pages, step_records(engine)) == ([0, 1, 2, 3, 4], [])
+
+
+@pytest.mark.parametrize("seconds", [0.01, 3_600], ids=["in place", "in a new attempt"])
+async def test_a_retry_continues_from_progress_that_was_not_awaited(seconds) -> None:
+    seen = []
+
+    async def count() -> str:
+        seen.append(last_progress(int))
+        for number in range(10):
+            record_progress(len(seen) * 10 + number)
+        if len(seen) < 3:
+            raise ConnectionError
+        return "counted"
+
+    service, do = serving(count, {"retry": RetryPolicy(initial_interval=seconds)})
+    async with Engine([service], replay="never") as engine:
+        await engine.call(do)
+    assert seen == [None, 19, 29]
+
+
+async def test_reports_replace_each_other_in_the_log_and_in_the_tables(monkeypatch) -> None:
+    applied, apply = [], machine.apply_progress
+    monkeypatch.setattr(machine, "apply_progress", lambda *args: (applied.append(1), apply(*args)))
+
+    async def count() -> str:
+        for number in range(1_000):
+            stored = record_progress(number)
+        await stored
+        assert len(applied) == 1
+        for number in range(50):
+            await record_progress(number)
+            assert [record.progress for record in step_records(engine)] == [b"%d" % number]
+        return "counted"
+
+    service, do = serving(count, {"retry": RetryPolicy(max_attempts=1)})
+    async with Engine([service]) as engine:
+        handle = await engine.send(do)
+        assert await handle.result() == "counted"
+        assert len(detail_of(engine, handle.id).journal) == 4
+
+
+async def test_a_detached_step_does_not_wait_and_its_progress_is_stored_after_adoption() -> None:
+    first, second = Gate(), Gate()
+
+    async def long() -> str:
+        await first.waits()
+        await record_progress("while detached")
+        return await second.waits()
+
+    service, do = serving(long)
+    async with Engine([service]) as engine:
+        handle = await start(engine, do, first)
+        await interrupt(engine, "session")
+        first.open.set()
+        await until(lambda: second.started == 1)
+        await pass_time(engine, 5)
+        assert [record.progress for record in step_records(engine)] == [b'"while detached"']
+        second.open.set()
+        assert (await handle.result(), first.started) == ("done", 1)
+
+
+async def test_operators_see_the_progress(capsys) -> None:
+    export = Export()
+    service, do = serving(export.waits)
+    async with Engine([service]) as engine:
+        handle = await start(engine, do, export.gate)
+        show_detail(detail_of(engine, handle.id))
+    assert ': {"page":3,"token":"secret"}' in capsys.readouterr().out
+
+
+async def test_progress_that_is_too_large_fails_the_step() -> None:
+    service, do = serving(lambda: record_progress("x" * 20_000))
+    async with Engine([service]) as engine:
+        with pytest.raises(TerminalError, match="the limit is 16,384") as raised:
+            await engine.call(do)
+    assert raised.value.code == 413
+
+
+async def test_progress_of_another_type_is_an_error_that_names_the_type() -> None:
+    async def changed() -> str:
+        await record_progress("text")
+        return str(last_progress(int))
+
+    service, do = serving(changed, {"retry": RetryPolicy(max_attempts=1)})
+    async with Engine([service]) as engine:
+        with pytest.raises(TerminalError, match="does not fit the type that the code asks for, int"):
+            await engine.call(do)
+
+
+async def test_the_step_is_retried_until_all_nodes_can_store_progress(monkeypatch) -> None:
+    async def count() -> str:
+        await record_progress(1)
+        return "counted"
+
+    service, do = serving(count)
+    add_old_node(monkeypatch)
+    async with Engine([service]) as engine:
+        handle = await engine.send(do)
+        await engine.advance(2)
+        assert "until all nodes" in detail_of(engine, handle.id).invocation.last_failure
+        monkeypatch.undo()
+        assert await handle.result() == "counted"
+
+
+def test_progress_is_refused_outside_of_a_step() -> None:
+    with pytest.raises(UsageError, match="record_progress is for functions"):
+        record_progress(1)

@@ -31,8 +31,7 @@ def classify_provider_error(error: Exception) -> Exception:
     """
     if isinstance(error, TerminalError | RetryableError):
         return error
-    status = status_of(error)
-    if status is not None and 400 <= status < 500 and status not in TRANSIENT_STATUSES:
+    if (status := _refusal_status(error)) is not None:
         return as_terminal(error, status)
     if (delay := _retry_after(error)) is None:
         return error
@@ -78,6 +77,15 @@ def terminal_errors(*kinds: type[Exception]) -> Generator[None]:
         raise as_terminal(error) from error
 
 
+def _refusal_status(error: BaseException) -> int | None:
+    """Return the status if a repeated request would be refused again. A group of fallbacks counts if all were."""
+    if isinstance(error, BaseExceptionGroup):
+        statuses = [_refusal_status(each) for each in cast("BaseExceptionGroup[BaseException]", error).exceptions]
+        return statuses[0] if all(statuses) else None
+    status = status_of(error)
+    return status if status is not None and 400 <= status < 500 and status not in TRANSIENT_STATUSES else None
+
+
 def _causes(error: BaseException) -> Iterator[BaseException]:
     cause: BaseException | None = error
     for _ in range(CAUSES_MAX):
@@ -102,10 +110,10 @@ def _copy(error: Exception, base: type[E]) -> E:
         group = cast("ExceptionGroup[Exception]", error)
         copy = BaseExceptionGroup.__new__(kind, group.message, group.exceptions)
     else:
-        try:
-            copy = Exception.__new__(kind)
-        except TypeError:  # The class derives from a built-in with its own layout, such as OSError.
-            copy = kind.__new__(kind)
+        builtin = kind
+        while builtin.__module__ != "builtins" or builtin is kind:  # The base with the largest layout, such as OSError.
+            builtin = builtin.__base__
+        copy = builtin.__new__(kind)
     copy.args = error.args
     vars(copy).update(vars(error))
     return cast("E", copy)
@@ -115,4 +123,7 @@ def _copy(error: Exception, base: type[E]) -> E:
 def _subclass(kind: type[Exception], base: type[Exception]) -> type[Exception]:
     if issubclass(base, kind):
         return base
-    return type(kind.__name__, (kind, base), {"__module__": kind.__module__, "__qualname__": kind.__qualname__})
+    names: dict[str, object] = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    if base is TerminalError:  # A property of `kind` would hide the instance's attribute with the same name.
+        names |= dict.fromkeys(("message", "code", "metadata"))
+    return type(kind.__name__, (kind, base), names)

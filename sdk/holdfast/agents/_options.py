@@ -7,6 +7,7 @@ from typing import Any, TypedDict, cast
 
 from holdfast import DefinitionError, Limit, RetryPolicy
 from holdfast.agents._items import ApprovalPending
+from holdfast.agents._turn import Approver
 from holdfast.retry_policy import Duration, to_ms
 
 
@@ -37,6 +38,8 @@ class AgentOptions(TypedDict, total=False):
     """A function that announces a pending approval, for example by mail. It runs as a step."""
     approval_timeout: Duration | None
     """The time after which a pending approval counts as refused. Default: no limit."""
+    approve: Approver | None
+    """Handler code that decides approvals instead of an awakeable, for example with `Context.ask`."""
     stream: bool
     """Whether to request answers as streams, and to emit their text and the tool calls. Default: True."""
 
@@ -44,6 +47,8 @@ class AgentOptions(TypedDict, total=False):
 def check_options(options: AgentOptions) -> None:
     """Raise DefinitionError for an unknown or invalid option, so that it fails where the agent is defined."""
     _check(options, AgentOptions.__annotations__, "durable")
+    if options.get("approve") and (options.get("on_approval") or options.get("approval_timeout") is not None):
+        raise DefinitionError("approve replaces the awakeable, so on_approval and approval_timeout would be ignored")
     tools: Any = options.get("tools", {})
     if not isinstance(tools, Mapping):
         raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {tools!r}")
@@ -82,7 +87,7 @@ def _expected(name: str, value: Any) -> str:
             return "a RetryPolicy"
         case "limit" if not isinstance(value, Limit | str):
             return "a Limit or the name of one"
-        case "approval" if not callable(value):
+        case "approval" | "approve" if not callable(value):
             return "a function"
         case "stream" if not isinstance(value, bool):
             return "True or False"

@@ -37,12 +37,12 @@ class AgentSteps:
     """
 
     def __init__(self, ctx: Context, options: AgentOptions, approver: Approver | None = None) -> None:
-        """``approver`` replaces `request_approval`; a conversation passes one."""
+        """``approver`` replaces `request_approval`, unless the options have one. A conversation passes it."""
         self.ctx = ctx
         self.options = options
         self.streams = options.get("stream", True)
         """Whether the adapter should request the model's answers as streams."""
-        self._approver = approver
+        self._approver = options.get("approve") or approver
 
     async def model(self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False) -> bytes:
         """Run a model call as a step, in which it may use `emit_text`. The provider's errors are classified."""

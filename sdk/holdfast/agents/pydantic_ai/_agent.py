@@ -1,0 +1,169 @@
+"""`DurableAgent`, which adds the durability capability to each run that a handler starts.
+
+All of an agent's entry points go through ``iter``. The capability is added per run, so the user's agent is not changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Unpack
+
+from pydantic_ai import AgentRun, DeferredToolRequests
+from pydantic_ai.agent import AbstractAgent, WrapperAgent
+from pydantic_ai.capabilities import ReinjectSystemPrompt
+from pydantic_ai.durable_exec import NON_RETRYABLE_ERRORS, replay_scope
+from pydantic_ai.exceptions import AgentRunError, FallbackExceptionGroup, UserError
+from pydantic_ai.messages import ModelMessagesTypeAdapter
+from pydantic_ai.output import OutputDataT
+from pydantic_ai.tools import AgentDepsT
+from pydantic_core import from_json, to_json, to_jsonable_python
+
+from holdfast import Context, DefinitionError, UsageError
+from holdfast.adapters import current_context, inline_executor
+from holdfast.agents._errors import as_terminal, terminal_errors
+from holdfast.agents._options import AgentOptions, check_options
+from holdfast.agents._steps import AgentSteps
+from holdfast.agents._turn import Approver, TurnResult, TurnRunner
+from holdfast.agents.pydantic_ai._capability import Durability
+from holdfast.agents.pydantic_ai._model_lifetime import guard_models
+from holdfast.agents.pydantic_ai._timestamps import stabilize
+
+TOOL_THREADS_MAX = 64
+"""Most plain ``def`` tools that run at once in a process."""
+
+_THREADS = ThreadPoolExecutor(TOOL_THREADS_MAX, "holdfast-tool")
+"""Without an executor, Pydantic AI starts threads through anyio, which a handler refuses. With one it asks the event
+loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
+
+_APPROVER: ContextVar[Approver | None] = ContextVar("holdfast_approver", default=None)
+"""The approver of the running turn, which the agents that it delegates to use as well."""
+
+guard_models()
+
+
+def durable(
+    agent: AbstractAgent[AgentDepsT, OutputDataT], /, **options: Unpack[AgentOptions]
+) -> DurableAgent[AgentDepsT, OutputDataT]:
+    """Return an agent whose model calls and tool calls are steps when it runs in a handler::
+
+        assistant = durable(Agent("openai:gpt-5", tools=[weather]), tool_timeout="1m")
+
+    It has the methods of the given agent, which is not changed. Raises DefinitionError for invalid options.
+    """
+    return DurableAgent(agent, options)
+
+
+class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
+    """The result of `durable`. Outside of a handler, and in a step, it runs like the agent that it wraps."""
+
+    def __init__(self, agent: AbstractAgent[AgentDepsT, OutputDataT], options: AgentOptions) -> None:
+        if isinstance(agent, DurableAgent):
+            raise DefinitionError("this agent is durable already: pass all options to one call of durable")
+        if not isinstance(agent, AbstractAgent):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise DefinitionError(f"durable takes an Agent of Pydantic AI, got {agent!r}")
+        check_options(options)
+        super().__init__(agent)
+        self._options = options
+
+    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+        """Run one turn of a conversation; see `TurnRunner`."""
+        return await _Turns(self, lambda _: {}).run_turn(ctx, history, message, approve)
+
+    def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
+        """Return a runner for a conversation that passes further arguments to ``run``::
+
+            Conversation("chat", assistant.turns(lambda ctx: {"deps": Customer(ctx.key)}))
+
+        ``arguments`` is handler code, and receives the context of the turn.
+        """
+        return _Turns(self, arguments)
+
+    @asynccontextmanager
+    async def _iter(self, *args: Any, **kwargs: Any) -> AsyncGenerator[AgentRun[AgentDepsT, Any]]:
+        ctx = current_context()
+        if ctx is None:
+            async with self.wrapped.iter(*args, **kwargs) as run:
+                yield run
+            return
+        steps = AgentSteps(ctx, self._options, _APPROVER.get())
+        durability = Durability(steps, kwargs.get("toolsets") or (), kwargs.get("model"))
+        kwargs |= {"capabilities": [*(kwargs.get("capabilities") or ()), durability], "infer_name": False}
+        if kwargs.get("conversation_id") == "new":
+            kwargs["conversation_id"] = str(ctx.uuid())
+        started: AgentRun[AgentDepsT, Any] | None = None
+        with (
+            terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),
+            inline_executor(),
+            self.using_thread_executor(_THREADS),
+            replay_scope(),
+        ):
+            try:
+                async with self.wrapped.iter(*args, **kwargs) as started:
+                    yield started
+            except Exception:
+                if started is not None:
+                    stabilize(started.new_messages(), ctx)
+                raise
+            stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)
+
+    @asynccontextmanager
+    async def _run_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
+        """Stabilize the messages whenever they are read, because a streamed result offers them before its run ends."""
+        result: Any
+        async with super().run_stream(*args, **kwargs) as result:
+            if (ctx := current_context()) is not None:
+                all_messages = result.all_messages
+
+                def stable_messages(**options: Any) -> Any:
+                    messages = all_messages(**options)
+                    stabilize([message for message in messages if message.run_id == result.run_id], ctx)
+                    return messages
+
+                result.all_messages = stable_messages
+            yield result
+
+    def _run_sync(self, *args: Any, **kwargs: Any) -> Any:
+        _refuse_in_handler("run_sync", "run")
+        return super().run_sync(*args, **kwargs)  # pyright: ignore[reportUnknownVariableType]
+
+    def _run_stream_sync(self, *args: Any, **kwargs: Any) -> Any:
+        _refuse_in_handler("run_stream_sync", "run_stream")
+        return super().run_stream_sync(*args, **kwargs)  # pyright: ignore[reportUnknownVariableType]
+
+    if not TYPE_CHECKING:  # Type checkers keep the signatures of the base class, which change with each release.
+        iter = _iter
+        run_stream = _run_stream
+        run_sync = _run_sync
+        run_stream_sync = _run_stream_sync
+        compact_history = AbstractAgent.compact_history  # The wrapper's own method would bypass `iter`.
+
+
+class _Turns:
+    """The `TurnRunner` of an agent."""
+
+    def __init__(self, agent: DurableAgent[Any, Any], arguments: Callable[[Any], Mapping[str, Any]]) -> None:
+        self._agent = agent
+        self._arguments = arguments
+
+    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+        arguments = dict(self._arguments(ctx))
+        if history:  # It may lack the first turn, which holds the system prompt.
+            arguments["capabilities"] = [ReinjectSystemPrompt(id=None), *arguments.get("capabilities", ())]
+        messages = ModelMessagesTypeAdapter.validate_json(to_json(history))
+        token = _APPROVER.set(approve)
+        try:
+            result: Any = await self._agent.run(message, message_history=messages, **arguments)
+        finally:
+            _APPROVER.reset(token)
+        if isinstance(result.output, DeferredToolRequests):
+            names = ", ".join(call.tool_name for call in result.output.calls)
+            raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
+        return TurnResult(to_jsonable_python(result.output), from_json(result.new_messages_json()))
+
+
+def _refuse_in_handler(method: str, replacement: str) -> None:
+    if current_context() is not None:
+        raise UsageError(f"{method} can't be durable: use {replacement} in an `async def` handler")

@@ -1,0 +1,177 @@
+"""Runs Pydantic AI's durable operations as steps: model requests, tool calls, and the IO of toolsets and capabilities.
+
+A step's result is a JSON object. Journals contain it, so its keys must not change: ``result`` is the operation's value,
+``deps`` the changes to the run's dependencies, and ``usage`` what the agents that a tool has run have consumed.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any, cast
+
+from pydantic_ai import RunContext, RunUsage
+from pydantic_ai.agent import AbstractAgent
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    BoundDurableOperation,
+    CapabilityOperationId,
+    DurableOperation,
+    DurableOperationBackend,
+    EventStreamHandlerId,
+    JournalOperationNamer,
+    ModelRequestId,
+    ParameterTransport,
+    ParameterTransports,
+    ToolsetCallToolId,
+    durable_unit_scope,
+    record_durable_unit,
+)
+from pydantic_ai.exceptions import ModelTimeoutError
+from pydantic_ai.messages import ToolCallPart
+from pydantic_ai.models import Model
+from pydantic_ai.toolsets import AbstractToolset
+
+from holdfast import InvalidValue, TerminalError
+from holdfast.agents import _values
+from holdfast.agents._changes import Shared
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._steps import AgentSteps, Call
+from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
+
+TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
+"""The call that is being executed, as the model made it. A toolset only knows the tool's name without its prefix."""
+
+_NAMER = JournalOperationNamer("agent")
+
+
+class _Unshared(ParameterTransport[Any, Any]):
+    """A transport that changes nothing, but that Pydantic AI does not recognise as its identity transport."""
+
+    def dump(self, params: Any) -> Any:
+        return params
+
+    def load(self, payload: Any, *, runtime: object) -> Any:
+        return payload
+
+
+class _Transports(ParameterTransports):
+    """Makes each step open and close a dynamic toolset. With the default transports the first step would open it, and
+    the handler would close it on another event loop."""
+
+    def dynamic_get_tools(self, toolset: Any) -> _Unshared:
+        return _Unshared()
+
+
+class StepBackend(DurableOperationBackend[dict[str, Any]]):
+    """The backend of one run."""
+
+    parameter_transports = _Transports()
+
+    def __init__(self, steps: AgentSteps) -> None:
+        self.steps = steps
+        self.has_fallback = False
+        """Whether a capability handles failed model requests."""
+        self._deps: Shared[Any] | None = None
+
+    def deps(self, ctx: RunContext[Any]) -> Shared[Any]:
+        """Return the run's dependencies, which tools may change."""
+        if self._deps is None or self._deps.value is not ctx.deps:
+            self._deps = Shared(ctx.deps, "deps", opaque=(AbstractAgent, AbstractToolset, Model))
+        return self._deps
+
+    def bind(self, operation: DurableOperation[Any, Any, Any]) -> BoundDurableOperation[Any, Any, Any]:
+        return _BoundOperation(self, operation)
+
+    def config_for_tool(self, operation: Any, *, tool: object | None, tool_name: str) -> dict[str, Any]:
+        return {}  # `AgentSteps` has the options.
+
+    def registrations(self) -> Sequence[Callable[..., object]]:
+        return ()
+
+
+class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
+    def __init__(self, backend: StepBackend, operation: DurableOperation[Any, Any, Any]) -> None:
+        self._backend = backend
+        self._operation = operation
+
+    @property
+    def operation(self) -> DurableOperation[Any, Any, Any]:
+        return self._operation
+
+    async def __call__(self, params: Any, *, config: object | None = None) -> Any:
+        identity = self._operation.operation_id
+        if isinstance(identity, EventStreamHandlerId):
+            return None  # The only handler emits text, which it receives within the model's step.
+        is_executed = False
+
+        async def call() -> bytes:
+            nonlocal is_executed
+            is_executed = True
+            try:
+                with durable_unit_scope():
+                    return json.dumps(await self._execute(params), separators=(",", ":")).encode()
+            except Exception as error:
+                failure = prepared_failure(error, is_model=self._operation.config_role == "model")
+                if failure is error:
+                    raise
+                raise failure from error
+
+        try:
+            outcome = json.loads(await self._run_step(params, call))
+        finally:
+            record_durable_unit(executed=is_executed)
+        if "deps" in outcome:
+            changes = _values.decode(outcome["deps"].encode(errors="surrogatepass"))
+            self._backend.deps(_run_context(params)).apply(changes, self._name())
+        if "usage" in outcome:
+            _run_context(params).usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
+        return self._operation.result_codec.load(outcome["result"])
+
+    def _name(self) -> str:
+        """Return the name of the step. Journals contain it, so it must not change."""
+        identity = self._operation.operation_id
+        if isinstance(identity, ModelRequestId):
+            return "model"
+        if isinstance(identity, ToolsetCallToolId):
+            return TOOL_CALL.get().tool_name
+        return _NAMER.operation_name(identity).removeprefix("agent__")
+
+    async def _run_step(self, params: Any, call: Call) -> bytes:
+        steps, identity = self._backend.steps, self._operation.operation_id
+        if isinstance(identity, ToolsetCallToolId):
+            part = TOOL_CALL.get()
+            return await steps.tool(part.tool_name, part.tool_call_id, part.args_as_dict(), call, raises=TOOL_ERRORS)
+        if self._operation.config_role != "model":
+            return await steps.other(self._name(), call, raises=TOOL_ERRORS)
+        try:
+            return await steps.model(self._name(), call, raises=MODEL_ERRORS, has_fallback=self._backend.has_fallback)
+        except TimeoutError as error:  # The option `model_timeout` has expired, which a fallback should handle too.
+            raise as_terminal(ModelTimeoutError(getattr(identity, "model_name", ""), str(error)), 504) from None
+
+    async def _execute(self, params: Any) -> dict[str, Any]:
+        """Run the operation in its step. The user's code gets copies of what it may change in the run's context."""
+        operation = self._operation
+        is_tool = operation.config_role == "tool"
+        if not (is_tool or isinstance(operation.operation_id, CapabilityOperationId)):
+            return {"result": operation.result_codec.dump(await operation.handler(params))}
+        ctx = _run_context(params)
+        deps = self._backend.deps(ctx).draft()
+        usage_before, usage = copy.deepcopy(ctx.usage), copy.deepcopy(ctx.usage)
+        own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
+        outcome = {"result": operation.result_codec.dump(await operation.handler(replace(params, **own)))}
+        if changes := deps.changes():
+            try:
+                outcome["deps"] = _values.encode(changes).decode(errors="surrogatepass")
+            except InvalidValue as error:
+                raise TerminalError(f"{self._name()} changed deps, but {error}", code=FRAMEWORK_ERROR_CODE) from error
+        if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
+            outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
+        return outcome
+
+
+def _run_context(params: Any) -> RunContext[Any]:
+    return cast("RunContext[Any]", params.ctx if hasattr(params, "ctx") else params.run_context)

@@ -76,6 +76,7 @@ nav:
           - clients.md
           - fastapi.md
           - django.md
+          - mcp.md
           - webhooks.md
           - kafka.md
           - databases.md

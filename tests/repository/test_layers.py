@@ -21,8 +21,8 @@ FOLDERS = {
     "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
     "holdfast_cluster": (
-        "http routing coordination config security ui metrics public_log placement backup recovery sources tracing "
-        "ingress admin sql rest workers node cli"
+        "http routing coordination config security ui metrics public_log placement backup recovery sources mcp "
+        "tracing ingress admin sql rest workers node cli"
     ),
     "holdfast": "_values _handler _client _worker _http _log agents django testing",
 }
@@ -36,7 +36,7 @@ PURE = {
     "holdfast_partition_processor.machine",
 }
 
-CLIENTS = "holdfast_cluster.sources"
+CLIENTS = ("holdfast_cluster.sources", "holdfast_cluster.mcp")
 """The programs that run next to the nodes. In the cluster package, only they and their commands may import the SDK."""
 
 TESTING = "holdfast.testing"
@@ -79,9 +79,10 @@ def test_a_package_imports_only_those_below_it():
     assert not forbidden
 
 
-def test_only_the_source_programs_import_the_sdk():
+def test_only_the_client_programs_import_the_sdk():
     users = {m.title for m in modules() if m.package == "holdfast_cluster" and "holdfast" in map(top, imports(m.path))}
-    assert {title for title in users if not title.startswith(CLIENTS)} == {"holdfast_cluster.cli.sources.readers"}
+    commands = {"holdfast_cluster.cli.sources.readers", "holdfast_cluster.cli.invocations.mcp"}
+    assert {title for title in users if not title.startswith(CLIENTS)} == commands
 
 
 @pytest.mark.parametrize("package", FOLDERS)

@@ -42,6 +42,7 @@ COMMANDS = {
     "state": Entry("data.state", "Read and edit the state of virtual objects and workflows."),
     "sql": Entry("data.sql", "Query the cluster with SQL."),
     "awakeables": Entry("invocations.awakeables", "Complete awakeables that handlers wait for."),
+    "mcp": Entry("invocations.mcp", "Serve handlers as tools for MCP clients."),
     "kafka": Entry("sources.readers", "Start an invocation for each Kafka record."),
     "outbox": Entry("sources.readers", "Start an invocation for each outbox row in an app's database."),
     "sources": Entry("sources.status", "Show the Kafka subscriptions and outbox tables that feed the cluster."),
@@ -59,7 +60,7 @@ COMMANDS = {
     "simulate": Entry("dev.simulate", "Run nodes in a simulation with injected faults."),
 }
 
-LONG_RUNNING_COMMANDS = ("server", "simulate", "kafka", "outbox")
+LONG_RUNNING_COMMANDS = ("server", "simulate", "kafka", "outbox", "mcp")
 """Commands that write a log, where an unexpected exception belongs with its traceback. Others print one line."""
 
 EPILOG = """\b

@@ -26,7 +26,7 @@ READ_ONLY = {
     ("state", "get"),
     ("workers", "list"),
 }
-LONG_RUNNING = {("dev",), ("server",), ("simulate",), ("cluster", "up"), ("kafka",), ("outbox",)}
+LONG_RUNNING = {("dev",), ("server",), ("simulate",), ("cluster", "up"), ("kafka",), ("outbox",), ("mcp",)}
 """Processes that run until they are stopped."""
 
 

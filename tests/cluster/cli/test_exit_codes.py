@@ -91,7 +91,7 @@ CLIENT_COMMANDS = [
     ("awakeables", "reject", "sign_1", "no"),
 ]
 """Every command that contacts a node, except those that run until they are stopped."""
-LONG_RUNNING = {("kafka",), ("outbox",)}
+LONG_RUNNING = {("kafka",), ("outbox",), ("mcp",)}
 
 
 def script(address: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -1,0 +1,169 @@
+"""``holdfast mcp``: serves handlers as MCP tools until it is stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import pkgutil
+import re
+import socket
+import sys
+from collections.abc import Coroutine
+from contextlib import redirect_stdout
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, connection_options
+from holdfast_proto.installation import install_hint
+from holdfast_proto.text import Unreadable, file_path, host_port
+
+if TYPE_CHECKING:
+    from holdfast.codec import Codec
+    from holdfast_cluster.mcp.node_client import NodeClient
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_HOST, DEFAULT_PORT = "127.0.0.1", 8090
+_WILDCARDS = ("0.0.0.0", "[::]")
+_HOST = re.compile(r"[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]")
+_ORIGIN = re.compile(rf"[a-z][a-z0-9+.-]*://({_HOST.pattern})(:[0-9]+)?")
+
+
+@click.command()
+@click.option(
+    "--http",
+    is_flag=False,
+    flag_value=f"{DEFAULT_HOST}:{DEFAULT_PORT}",
+    metavar="[[HOST:]PORT]",
+    help=f"Serve streamable HTTP instead of stdio; without a value, on {DEFAULT_HOST}:{DEFAULT_PORT}.",
+)
+@click.option("--tokens", metavar="FILE", help="The file of the tokens that HTTP clients need; see holdfast token.")
+@click.option("--certificate", metavar="FILE", help="Serve HTTPS with this PEM certificate.")
+@click.option("--key", metavar="FILE", help="The certificate's private key.")
+@click.option("--allow-host", multiple=True, metavar="NAME", help="A host name in clients' URLs; repeatable.")
+@click.option("--allow-origin", multiple=True, metavar="URL", help="An Origin header to accept; repeatable.")
+@click.option("--insecure", is_flag=True, help="Serve HTTP without the tokens or TLS that would be required.")
+@click.option("--codec", metavar="MODULE:NAME", help="The app's codec, to encode inputs, answers and results.")
+@click.option(
+    "--log-level",
+    type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
+    default="info",
+    show_default=True,
+    help="Minimum level to log.",
+)
+@connection_options
+def mcp(http: str | None, codec: str | None, log_level: str, address: str, **http_options: Any) -> None:
+    """Serve the handlers that have mcp=True as tools of the Model Context Protocol.
+
+    A call is a durable task, which survives the loss of this process, the app and a node. If the cluster requires
+    tokens, this command needs an operator's. See docs/mcp.md.
+
+    \b
+    Examples:
+      holdfast mcp
+      holdfast mcp --http
+      holdfast mcp --http 8090 --tokens tokens.toml --token-file gateway.token
+    """
+    if http is None and (given := [name for name, value in http_options.items() if value]):
+        raise CommandFailed(f"--{given[0].replace('_', '-')} has no effect without --http", USAGE)
+    if find_spec("mcp") is None:
+        raise CommandFailed(f"this command needs additional packages: {install_hint('mcp')}", USAGE)
+    from holdfast._client.credentials import Credentials
+    from holdfast_cluster.mcp.node_client import NodeClient
+    from holdfast_cluster.mcp.stdio import serve_stdio
+
+    meta = click.get_current_context().meta
+    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
+    if meta.get(TOKEN_FILE):
+        environment.pop("HOLDFAST_TOKEN", None)  # As in the other commands, the file takes precedence.
+    _set_up_logging(log_level.lower())
+    try:
+        credentials = Credentials.from_environment(environment)
+        node = NodeClient(address, credentials, None if codec is None else _load_codec(codec))
+        if http is None:
+            serving = serve_stdio(node, credentials.token)
+        else:
+            serving = _prepare_http(node, http, has_token=credentials.token is not None, **http_options)
+    except (Unreadable, ValueError) as error:
+        raise CommandFailed(str(error), USAGE) from None
+    except OSError as error:
+        raise CommandFailed(f"{error.filename}: {error.strerror}" if error.filename else str(error), USAGE) from None
+    asyncio.run(serving)
+
+
+def _set_up_logging(level: str) -> None:
+    from holdfast_cluster.config.config import LoggingConfig
+    from holdfast_cluster.config.log_format import set_up_logging
+
+    set_up_logging(LoggingConfig(level=level), "")  # type: ignore[arg-type]  # click has checked it
+    for library in ("mcp", "uvicorn", "sse_starlette"):  # At lower levels they log whole messages, and session ids.
+        logging.getLogger(library).setLevel(max(logging.WARNING, logging.getLogger().level))
+
+
+def _load_codec(name: str) -> Codec:
+    sys.path.insert(0, os.getcwd())
+    try:
+        with redirect_stdout(sys.stderr):  # Under stdio, stdout belongs to the protocol.
+            codec: Codec = pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise CommandFailed(f"--codec {name}: {error}", USAGE) from None
+    if isinstance(codec, type | str | bytes) or not (hasattr(codec, "encode") and hasattr(codec, "decode")):
+        raise CommandFailed(f"--codec {name} must name the instance that the app passes as codec=", USAGE)
+    return codec
+
+
+def _prepare_http(
+    node: NodeClient, address: str, *, has_token: bool, tokens: str | None, certificate: str | None, key: str | None,
+    allow_host: tuple[str, ...], allow_origin: tuple[str, ...], insecure: bool,
+) -> Coroutine[Any, Any, None]:  # fmt: skip
+    """Check the options, bind the port, and return the coroutine that serves it. Raises CommandFailed, OSError."""
+    from holdfast_cluster.config.rules import is_loopback
+    from holdfast_cluster.mcp.http import HttpOptions, serve_http
+    from holdfast_cluster.security.tokens import Tokens
+    from holdfast_log.runtime.tls import Tls, TlsFiles
+
+    with_host = f"{DEFAULT_HOST}:{address}" if address.isdecimal() else address
+    try:
+        host, _, port = host_port(with_host, port_min=0).rpartition(":")
+    except Unreadable as error:
+        raise CommandFailed(f"--http {address!r} {error}", USAGE) from None
+    if (certificate is None) != (key is None):
+        raise CommandFailed("pass --certificate and --key together", USAGE)
+    is_local = is_loopback(host)
+    missing = ["--tokens"] if tokens is None and (has_token or not is_local) else []
+    missing += ["--certificate", "--key"] if certificate is None and not is_local else []
+    if missing:
+        risk = f"everyone who reaches {host} could " + ("use the tools" if tokens is None else "read the tokens")
+        if not insecure:
+            raise CommandFailed(f"{risk}: pass {', '.join(missing)}, or accept that with --insecure", USAGE)
+        logger.warning("%s (--insecure is set)", risk)
+    _check_names(host, allow_host, allow_origin)
+    options = HttpOptions(
+        tokens=None if tokens is None else Tokens(file_path(tokens)),
+        tls=Tls(TlsFiles(file_path(certificate), file_path(key)), protocols=("http/1.1",))
+        if certificate and key
+        else None,
+        hosts=allow_host if host in _WILDCARDS else (host, *allow_host),
+        origins=allow_origin,
+    )
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+    try:
+        listener = socket.create_server((host.strip("[]"), int(port)), family=family)
+    except OSError as error:
+        raise CommandFailed(f"can't listen on {host}:{port}: {error.strerror}", FAILED) from None
+    return serve_http(node, listener, options)
+
+
+def _check_names(host: str, allow_host: tuple[str, ...], allow_origin: tuple[str, ...]) -> None:
+    if host in _WILDCARDS and not allow_host:
+        raise CommandFailed(f"on {host}, pass --allow-host with each host name that clients' URLs have", USAGE)
+    for name in allow_host:
+        if not _HOST.fullmatch(name):
+            raise CommandFailed(f"--allow-host {name!r} must be one host name or address, without a port", USAGE)
+    for origin in allow_origin:
+        if not _ORIGIN.fullmatch(origin):
+            raise CommandFailed(f"--allow-origin {origin!r} must be an origin, such as https://chat.example", USAGE)

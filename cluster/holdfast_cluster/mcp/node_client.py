@@ -1,0 +1,68 @@
+"""The gateway's connection to a node: the SDK's ingress connection, plus the admin requests that the gateway needs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from holdfast import codec as codecs
+from holdfast._client.credentials import Credentials
+from holdfast._client.ingress import RETRY_SECONDS_MAX, IngressConnection
+from holdfast.codec import Codec, CodecFailed
+from holdfast.ingress_errors import Unavailable
+from holdfast_proto import admin_pb2 as admin
+
+T = TypeVar("T")
+
+REQUEST_SECONDS_MAX = RETRY_SECONDS_MAX + 5
+"""The deadline of a request, including the retries with which the connection waits for a node that restarts."""
+
+
+class NodeClient(IngressConnection):
+    """All methods raise IngressError if the node refuses, and Unavailable if it does not respond in time."""
+
+    def __init__(self, address: str, credentials: Credentials, codec: Codec | None) -> None:
+        super().__init__(address, credentials)
+        self.codec = codec
+
+    async def services(self) -> list[admin.Service]:
+        response: admin.ListServicesResponse = await self._read("ListServices", admin.ListServicesRequest())
+        return list(response.services)
+
+    async def service(self, name: str) -> admin.Service:
+        service: admin.Service = await self._read("GetService", admin.GetServiceRequest(name=name))
+        return service
+
+    async def invocation(self, request: admin.GetInvocationRequest) -> admin.InvocationDetail:
+        detail: admin.InvocationDetail = await self._read("GetInvocation", request)
+        return detail
+
+    async def stream_page(self, invocation_id: str, offset: int) -> admin.StreamPage:
+        page: admin.StreamPage = await self._read("GetStream", admin.GetStreamRequest(id=invocation_id, offset=offset))
+        return page
+
+    def encode(self, value: bytes) -> bytes:
+        """Encode a payload with the codec, if there is one. Raises CodecFailed."""
+        return value if self.codec is None else codecs.encode(self.codec, value)
+
+    def decode(self, value: bytes) -> bytes:
+        """Decode a payload if it is encoded. Raises CodecFailed."""
+        if self.codec is not None:
+            return codecs.decode(self.codec, value)
+        if value.startswith(codecs.MARK):
+            raise CodecFailed("the data is encoded, but this gateway was started without --codec")
+        return value
+
+    async def _read(self, method: str, request: Any) -> Any:
+        return await self._unary(lambda _: getattr(self._admin, method), request, safe_to_repeat=True)
+
+    async def _unary(
+        self, method: Callable[[Any], Callable[..., Awaitable[T]]], request: Any, *, safe_to_repeat: bool,
+        may_wait: bool = False,
+    ) -> T:  # fmt: skip
+        try:
+            async with asyncio.timeout(None if may_wait else REQUEST_SECONDS_MAX):
+                return await super()._unary(method, request, safe_to_repeat=safe_to_repeat, may_wait=may_wait)
+        except TimeoutError:
+            raise Unavailable(f"{self.address} has not served a request within {REQUEST_SECONDS_MAX:g} s") from None

@@ -1,0 +1,143 @@
+"""MCP's tasks extension: the methods ``tasks/get``, ``tasks/update`` and ``tasks/cancel``, and the task's wire form."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import mcp_types as mcp
+from mcp import MCPError, Method
+from mcp.server.extension import Extension, MethodBinding
+from mcp_types.jsonrpc import MISSING_REQUIRED_CLIENT_CAPABILITY
+from mcp_types.version import MODERN_PROTOCOL_VERSIONS
+
+from holdfast_cluster.mcp.forms import Form
+from holdfast_cluster.mcp.requests import Context, Identify, protocol_errors
+from holdfast_cluster.mcp.schemas import InvalidInput
+from holdfast_cluster.mcp.tasks import CONFLICT, Task, Tasks, status_message
+from holdfast_proto import admin_pb2 as admin
+
+IDENTIFIER = "io.modelcontextprotocol/tasks"
+POLL_INTERVAL_MS_MIN, POLL_INTERVAL_MS_MAX = 250, 5_000
+"""The range of the suggested interval, which is a tenth of the task's age."""
+_ENDED_FROM_OUTSIDE = ("cancelled", "killed")
+"""The messages of the failure with which an invocation ends when it is cancelled or killed."""
+
+Json = dict[str, Any]
+
+
+class TaskParams(mcp.RequestParams):
+    task_id: str
+
+
+class UpdateParams(TaskParams):
+    input_responses: dict[str, Json]
+
+
+def supports_tasks(context: Context) -> bool:
+    declared = context.session.client_capabilities
+    extensions = declared.extensions if declared is not None else None
+    return context.protocol_version in MODERN_PROTOCOL_VERSIONS and IDENTIFIER in (extensions or {})
+
+
+def created(task: Task) -> Json:
+    """Return the result of a tool call that has just started a task. It needs no request, which might fail."""
+    now_ms = _now_ms()
+    return _task(task, "working", now_ms, now_ms) | {"resultType": "task"}
+
+
+class TasksExtension(Extension):
+    identifier = IDENTIFIER
+
+    def __init__(self, tasks: Tasks, identify: Identify) -> None:
+        self._tasks = tasks
+        self._identify = identify
+
+    def methods(self) -> Sequence[MethodBinding]:
+        return [
+            self._binding("tasks/get", TaskParams, self._get),
+            self._binding("tasks/update", UpdateParams, self._update),
+            self._binding("tasks/cancel", TaskParams, self._cancel),
+        ]
+
+    def _binding(
+        self, name: str, params_type: type[TaskParams], run: Callable[[Task, admin.Invocation, Any], Awaitable[Json]]
+    ) -> MethodBinding:
+        """Bind a method so that it runs only for the task's owner."""
+
+        async def handle(context: Context, params: TaskParams) -> Any:
+            if not supports_tasks(context):
+                required: Json = {"requiredCapabilities": {"extensions": {IDENTIFIER: {}}}}
+                raise MCPError(MISSING_REQUIRED_CLIENT_CAPABILITY, f"{name} needs the extension {IDENTIFIER}", required)
+            with protocol_errors():
+                task, invocation = await self._tasks.find(self._identify(context), params.task_id)
+                return await run(task, invocation, params)
+
+        method = Method(name, params_type, mcp.Result, name_param="taskId")
+        return method.server_binding(handle, protocol_versions=frozenset(MODERN_PROTOCOL_VERSIONS))
+
+    async def _get(self, task: Task, invocation: admin.Invocation, params: TaskParams) -> Json:
+        times = invocation.created_at_ms, invocation.modified_at_ms
+        if invocation.status == admin.COMPLETED:
+            result = await self._tasks.result(task)
+            # The time to live counts from the creation, and the retention from the end.
+            ttl = {"ttlMs": invocation.completed_at_ms - invocation.created_at_ms + task.record.retention_ms}
+            failure = invocation.failure
+            if failure.code == CONFLICT and failure.message in _ENDED_FROM_OUTSIDE:
+                return _task(task, "cancelled", *times) | ttl | {"statusMessage": failure.message}
+            return _task(task, "completed", *times) | ttl | {"result": _dump(result)}
+        questions = await self._tasks.questions.open_questions(invocation)
+        if not questions:
+            return _task(task, "working", *times) | {"statusMessage": status_message(invocation)}
+        requests = {each.id: _dump(mcp.ElicitRequest(params=Form(each).params)) for each in questions}
+        return _task(task, "input_required", *times) | {"inputRequests": requests}
+
+    async def _update(self, task: Task, invocation: admin.Invocation, params: UpdateParams) -> Json:
+        """Deliver the responses to open questions. The extension specifies that all others are ignored."""
+        problems = []
+        for question in await self._tasks.questions.open_questions(invocation):
+            if question.id in params.input_responses:
+                try:
+                    await self._tasks.answer(question, _elicit_result(params.input_responses[question.id]))
+                except InvalidInput as error:
+                    problems.append(f"the response to {question.id} is invalid: {error}")
+        if problems:
+            raise InvalidInput("; ".join(problems))
+        return {}
+
+    async def _cancel(self, task: Task, invocation: admin.Invocation, params: TaskParams) -> Json:
+        if invocation.status != admin.COMPLETED:
+            await self._tasks.cancel(task)
+        return {}
+
+
+def _task(task: Task, status: str, created_ms: int, updated_ms: int) -> Json:
+    """Return the fields that every task has. An unfinished invocation never expires, so it has no time to live."""
+    return {
+        "taskId": task.id,
+        "status": status,
+        "createdAt": _timestamp(created_ms),
+        "lastUpdatedAt": _timestamp(updated_ms),
+        "ttlMs": None,
+        "pollIntervalMs": min(max((_now_ms() - created_ms) // 10, POLL_INTERVAL_MS_MIN), POLL_INTERVAL_MS_MAX),
+    }
+
+
+def _elicit_result(response: Json) -> mcp.ElicitResult:
+    try:
+        return mcp.ElicitResult.model_validate(response)
+    except ValueError:
+        raise InvalidInput("it needs an action (accept, decline or cancel), and the form's fields as content") from None
+
+
+def _dump(message: mcp.CallToolResult | mcp.ElicitRequest) -> Json:
+    return message.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def _timestamp(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _now_ms() -> int:
+    return int(datetime.now(UTC).timestamp() * 1000)

@@ -1,0 +1,202 @@
+"""Tests the conversion of schemas, arguments, results and forms, and the command's options. No node is needed."""
+
+import json
+import random
+from dataclasses import dataclass
+from enum import Enum
+from typing import Annotated, Literal
+
+import pydantic
+import pytest
+from click.testing import CliRunner
+from mcp_types import methods
+
+from holdfast import Context, Service
+from holdfast._handler.questions import Question
+from holdfast.discovery import manifest
+from holdfast.serde import schema_text, serde_for
+from holdfast_cluster.cli.main import cli
+from holdfast_cluster.mcp import schemas
+from holdfast_cluster.mcp.blocking_call import parse_request_state
+from holdfast_cluster.mcp.forms import Form
+from holdfast_cluster.mcp.schemas import InvalidInput
+from holdfast_cluster.mcp.tasks import UnknownTask
+from holdfast_cluster.mcp.tools import Output, Tool
+from holdfast_proto import endpoint_pb2 as ep
+
+
+@dataclass
+class Tree:
+    name: str
+    children: "list[Tree]"
+
+
+class Color(Enum):
+    RED = "red"
+    BLUE = "blue"
+
+
+class Survey(pydantic.BaseModel):
+    age: Annotated[int, pydantic.Field(ge=0, description="In years.")]
+    color: Color = Color.RED
+    note: str | None = None
+    sizes: list[Literal["s", "m"]] = []
+    tree: Tree | None = None
+
+
+def tool_of(function):
+    service = Service("s")
+    service.handler(function)
+    (declared,) = manifest([service]).services
+    return Tool(declared, declared.handlers[0], ep.Options(idempotency_retention_ms=1))
+
+
+def form_of(kind):
+    return Form(Question("id", "Well?", json.loads(schema_text(serde_for(kind)) or "{}"), None))
+
+
+def fits(value, schema):
+    try:
+        schemas.validate(value, schema)
+    except InvalidInput:
+        return False
+    return True
+
+
+async def of_tree(ctx: Context, tree: Tree) -> Tree: ...
+async def of_trees(ctx: Context, trees: list[Tree]) -> list[Tree] | None: ...
+async def of_model(ctx: Context, survey: Survey) -> Survey: ...
+async def of_optional(ctx: Context, tree: Tree = Tree("default", [])) -> None: ...  # noqa: B008
+async def of_mapping(ctx: Context, counts: dict[str, int]) -> dict[str, int]: ...
+async def of_anything(ctx: Context, value): ...
+
+
+TREE = {"name": "a", "children": [{"name": "b", "children": []}]}
+
+
+@pytest.mark.parametrize(
+    ("function", "arguments", "body", "invalid"),
+    [
+        (of_tree, TREE, TREE, {"name": "a", "children": [{"name": 1, "children": []}]}),
+        (of_trees, {"input": [TREE]}, [TREE], {"input": [{"name": "a"}]}),
+        (of_model, {"age": 3, "tree": TREE}, {"age": 3, "tree": TREE}, {"age": -1}),
+        (of_optional, {}, None, TREE),
+        (of_mapping, {"input": {"key": 1}}, {"key": 1}, {"key": 1}),
+        (of_anything, {"input": [None]}, [None], {"input": float("nan")}),
+    ],
+)
+def test_arguments_become_the_handlers_body(function, arguments, body, invalid):
+    tool = tool_of(function)
+    assert json.loads(tool.request(arguments).body or "null") == body
+    with pytest.raises(InvalidInput):
+        tool.request(invalid)
+    listed = {"tools": [tool.description.model_dump(by_alias=True, exclude_none=True)]}
+    assert methods.serialize_server_result("tools/list", "2025-06-18", listed)["tools"][0]["name"] == tool.name
+
+
+@pytest.mark.parametrize(("function", "value"), [(of_tree, TREE), (of_trees, [TREE]), (of_trees, None)])
+def test_structured_content_fits_the_output_schema(function, value):
+    tool = tool_of(function)
+    result = tool.output.result(json.dumps(value).encode(), "inv_1").model_dump(by_alias=True, exclude_none=True)
+    assert fits(result["structuredContent"], tool.description.output_schema)
+    assert not fits({"result": 1}, tool.description.output_schema)
+
+
+def test_outputs_that_are_not_json():
+    assert Output("text/csv", False).result(b"a,b", "inv_1").content[0].text == "a,b"
+    assert Output("image/png", False).result(b"\x89PNG", "inv_1").content[0].mime_type == "image/png"
+    assert Output("application/json", False).result(b"{", "inv_1").is_error
+
+
+def test_a_nested_schema_accepts_the_same_values():
+    """The first schema refers to its own root, as those of other SDKs do."""
+
+    def value(depth):
+        if depth == 0 or generator.random() < 0.1:
+            return generator.choice([1, "a", None, {"name": "z", "children": []}])
+        return {"name": "a", "children": [value(depth - 1) for _ in range(generator.randrange(3))]}
+
+    generator, verdicts = random.Random(27), set()
+    members = {"name": {"type": "string"}, "children": {"type": "array", "items": {"$ref": "#"}}}
+    for schema in ({"type": "object", "properties": members}, json.loads(schema_text(serde_for(Tree)))):
+        nested = schemas.as_member("input", schema, required=True)
+        for candidate in (value(3) for _ in range(100)):
+            verdicts.add(verdict := fits(candidate, schema))
+            assert fits({"input": candidate}, nested) == verdict
+    assert verdicts == {True, False}
+
+
+@pytest.mark.parametrize("text", ["{", "true", '{"type": "object", "properties": 1}', '{"type": "no such type"}'])
+def test_a_broken_schema_leaves_the_check_to_the_handler(text):
+    payload = ep.Payload(required=True, content_type="application/json", json_schema=text)
+    handler = ep.HandlerManifest(name="h", input=payload, output=payload)
+    tool = Tool(ep.ServiceManifest(name="s", type=ep.SERVICE), handler, ep.Options())
+    assert tool.request({"input": {"a": 1}}).body == b'{"a":1}'
+
+
+def test_a_form_has_only_flat_fields():
+    form = form_of(Survey)
+    fields = form.params.requested_schema["properties"]
+    assert fields["age"] == {"type": "integer", "minimum": 0, "title": "Age", "description": "In years."}
+    assert (fields["color"]["enum"], fields["color"]["default"]) == (["red", "blue"], "red")
+    assert fields["note"]["type"] == fields["tree"]["type"] == "string"
+    assert fields["sizes"]["items"] == {"type": "string", "enum": ["s", "m"]}
+    assert form.params.requested_schema["required"] == ["age"]
+    assert form.answer({"age": 3.0}) == b'{"age":3}'
+    assert json.loads(form.answer({"age": 3, "tree": json.dumps(TREE)}))["tree"] == TREE
+    assert form_of(list[int]).answer({"answer": "[1, 2]"}) == b"[1,2]"
+
+
+@pytest.mark.parametrize(
+    ("kind", "content"),
+    [
+        (bool, None),
+        (bool, {"answer": 1}),
+        (bool, {"answer": True, "x": 1}),
+        (list[int], {"answer": "[1,"}),
+        (Survey, {}),
+    ],
+)
+def test_an_invalid_answer_is_refused(kind, content):
+    with pytest.raises(InvalidInput):
+        form_of(kind).answer(content)
+
+
+def test_any_request_state_is_parsed_or_refused():
+    generator = random.Random(27)
+    assert parse_request_state("inv_1.a:12") == ("inv_1.a", 12)
+    for _ in range(2_000):
+        text = "".join(generator.choices([":", "9", "9" * 10, "-", "٣", "a", "."], k=generator.randrange(6)))
+        try:
+            assert 0 <= parse_request_state(text)[1] < 2**63
+        except UnknownTask:
+            continue
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--tokens t.toml", "--tokens has no effect without --http"),
+        ("--http 0.0.0.0:0", "pass --tokens, --certificate, --key"),
+        ("--http 0.0.0.0:0 --tokens t.toml", "pass --certificate, --key"),
+        ("--http 0.0.0.0:0 --insecure", "pass --allow-host"),
+        ("--http 0 --token-file own.token", "pass --tokens"),
+        ("--http 0 --tokens absent.toml", "absent.toml can't be read"),
+        ("--http 0 --certificate c.pem", "together"),
+        ("--http 0 --certificate c.pem --key k.pem", "c.pem"),
+        ("--http 0 --allow-host a.example:80", "without a port"),
+        ("--http 0 --allow-origin *", "must be an origin"),
+        ("--http 99999", "ports go from"),
+        ("--codec no_such_module:codec", "no_such_module"),
+        ("--codec json:dumps", "must name the instance"),
+        ("--token-file absent.token", "absent.token"),
+    ],
+)
+def test_the_command_refuses_unsafe_or_wrong_options(options, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)  # This restores the path afterwards.
+    monkeypatch.setattr("holdfast_cluster.cli.invocations.mcp._set_up_logging", lambda level: None)
+    (tmp_path / "own.token").write_text("hf_own_" + "a" * 40)
+    ended = CliRunner().invoke(cli, ["mcp", *options.split()])
+    assert (ended.exit_code, ended.stdout) == (2, ""), ended.exception
+    assert message in ended.stderr

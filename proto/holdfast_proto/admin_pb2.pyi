@@ -1824,17 +1824,21 @@ class StateEntry(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
+    expires_at_ms: _builtins.int
+    """Set by ListState for one key, if the value expires. An edit preserves the time."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         value: _builtins.bytes = ...,
+        expires_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at_ms", b"expires_at_ms", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3701,23 +3705,29 @@ class SourceReport(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     problem: _builtins.str
     """Why the source makes no progress, human-readable. Empty if it does."""
     standby: _builtins.bool
     """True if the process only waits to take over from another one."""
+    lag: _builtins.int
+    """The records of this process's share that have no invocation yet, if that is known."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         problem: _builtins.str = ...,
         standby: _builtins.bool = ...,
+        lag: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "problem", b"problem", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag", "name", b"name", "problem", b"problem", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
+    _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
 
 Global___SourceReport: _TypeAlias = SourceReport  # noqa: Y015
 
@@ -3789,6 +3799,7 @@ class SourceState(_message.Message):
     SINCE_MS_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
     STORED_SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     status: Global___SourceState.Status.ValueType
     problem: _builtins.str
@@ -3797,6 +3808,8 @@ class SourceState(_message.Message):
     """When the problem started."""
     stored_subscription: _builtins.bool
     """True for a Kafka subscription that is stored in the cluster."""
+    lag: _builtins.int
+    """The records that have no invocation yet. Absent unless every reading process knows its lag."""
     @_builtins.property
     def processes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The processes that report on the source."""
@@ -3810,12 +3823,15 @@ class SourceState(_message.Message):
         since_ms: _builtins.int = ...,
         processes: _abc.Iterable[_builtins.str] | None = ...,
         stored_subscription: _builtins.bool = ...,
+        lag: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "problem", b"problem", "processes", b"processes", "since_ms", b"since_ms", "status", b"status", "stored_subscription", b"stored_subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag", b"_lag", "lag", b"lag", "name", b"name", "problem", b"problem", "processes", b"processes", "since_ms", b"since_ms", "status", b"status", "stored_subscription", b"stored_subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
+    _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
 
 Global___SourceState: _TypeAlias = SourceState  # noqa: Y015
 

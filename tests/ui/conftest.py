@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import quote
 from urllib.request import Request, urlopen
+from uuid import uuid4
 
 import pytest
 
 from examples.demo.cluster import serving
+from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
+from tests.cluster.workers.helpers import listed
 from tests.ui.hostile import HOSTILE
 from tests.waiting import SECONDS_MAX, eventually
 
@@ -88,6 +92,66 @@ def node(nodes: list[RealNode]) -> RealNode:
     return nodes[-1]
 
 
+class Payments:
+    """Runs versions of `tests.ui.payments` under a service name of its own."""
+
+    def __init__(self, node: RealNode) -> None:
+        self.name = f"payments{uuid4().hex[:6]}"
+        self.processes: list[Process] = []
+        self._node = node
+
+    def start(self, *, fixed: bool) -> str:
+        """Start a version as an endpoint, and return its address."""
+        path = self._node.directory / f"{self.name}-{len(self.processes)}.sock"
+        self.processes.append(self._node.app(path, "-m tests.ui.payments", **self._environment(fixed)))
+        return f"unix:{path}"
+
+    def register(self, *, fixed: bool) -> str:
+        """Start and register a version, and return the deployment's id."""
+        registered = self._node.json("deployments", "register", self.start(fixed=fixed))
+        return str(registered["deployment"]["id"])
+
+    def start_worker(self, version: str) -> Process:
+        """Start a worker, and wait until it has connected."""
+        environment = {**self._environment(True), "HOLDFAST_CONNECT": self._node.address, "HOLDFAST_VERSION": version}
+        log = self._node.directory / f"{version}.log"
+        worker = Process(version, [sys.executable, "-m", "tests.ui.payments"], log, environment)
+        self.processes.append(worker)
+        worker.start()
+        eventually(lambda: listed(self._node, version), f"a worker of {version}", process=worker)
+        return worker
+
+    def _environment(self, fixed: bool) -> dict[str, str]:
+        return {"SERVICE": self.name, **({"FIXED": "1"} if fixed else {})}
+
+
+@pytest.fixture
+def payments(node: RealNode) -> Iterator[Payments]:
+    """An app whose invocations and deployments are removed from the shared cluster afterwards."""
+    app = Payments(node)
+    try:
+        yield app
+        unfinished = f"SELECT id FROM sys_invocation WHERE target_service_name = '{app.name}' AND completed_at IS NULL"
+        if ids := [row["id"] for row in node.json("sql", unfinished)["rows"]]:
+            node.cli("invocations", "kill", *ids)
+        for deployment in node.json("deployments", "list")["deployments"]:
+            if any(service["name"] == app.name for service in deployment["services"]):
+                node.done("deployments", "remove", deployment["id"], "--force", "--yes")
+    finally:
+        for process in app.processes:
+            process.kill()
+
+
+def wait_for_status(node: RealNode, invocation_id: str, status: str) -> Any:
+    """Wait until an invocation has a status, as the command line spells it, and return its description."""
+
+    def described() -> Any:
+        found = node.json("invocations", "describe", invocation_id)
+        return found["invocation"]["status"] == status and found
+
+    return eventually(described, f"{invocation_id} is {status}")
+
+
 def populate_shop(node: RealNode, hostile: str = HOSTILE) -> str:
     """Create every kind of work that the pages show, and return the id of the order that waits for a courier."""
     order = {"customer": "Ada", "city": "Longyearbyen", "items": ["kettle", "mug"]}
@@ -145,3 +209,9 @@ def open_dialog(within: Any, label: str, **fields: str | bool) -> Any:
         else:
             control.fill(value)
     return dialog
+
+
+def confirm(dialog: Any, label: str) -> None:
+    """Ask for a dialog's preview, and submit it."""
+    press(dialog, "Preview")
+    press(dialog, label)

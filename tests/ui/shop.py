@@ -29,6 +29,7 @@ courier = Service("courier")
 invoices = Service("invoices")
 stock = VirtualObject("stock")
 refund = Workflow("refund")
+desk = Service("desk")
 
 
 @dataclass
@@ -109,6 +110,12 @@ async def tally(ctx: ObjectContext, times: int) -> None:
         ctx.set("seen", number)
 
 
+@stock.handler
+async def offer(ctx: ObjectContext, code: str) -> None:
+    """Store a discount code for a day."""
+    ctx.set("code", code, ttl="1d")
+
+
 @stock.shared
 async def left(ctx: SharedContext) -> int:
     return await ctx.get("left", int, 1_000)
@@ -124,7 +131,20 @@ async def approve(ctx: WorkflowSharedContext, by: str) -> None:
     await ctx.promise("approved", str).resolve(by)
 
 
-services = [checkout, courier, invoices, stock, refund]
+@desk.handler
+async def listen(ctx: Context, name: str) -> int:
+    """Wait for the signal with this name."""
+    return await ctx.signal(name, int)
+
+
+@desk.handler
+async def echo(ctx: Context, number: int) -> int:
+    if number < 0:
+        raise TerminalError(f"{number} is negative")
+    return number
+
+
+services = [checkout, courier, invoices, stock, refund, desk]
 
 if __name__ == "__main__":
     serve(services)

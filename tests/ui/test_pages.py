@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
-from tests.ui.conftest import open_page, send, wait_for_text
+from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
@@ -30,7 +30,11 @@ STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "ui" / "st
         ("invocations?status=pending", ["waits for"]),
         (f"invocations?target={quote(HOSTILE)}", [HOSTILE, "stock/"]),
         ("invocations?status=failed", ["no teapot left"]),
-        ("services", ["checkout", "in progress", "Limits", "Deployments", f"note {HOSTILE}"]),
+        ("services", ["checkout", "in progress"]),
+        ("deployments", ["Endpoints", "to finish", f"note {HOSTILE}"]),
+        ("limits", ["Declared in code", "checkout/place"]),
+        ("sources", ["There are no sources"]),
+        ("backup", ["This cluster has no backup"]),
         ("objects", ["stock/samovar", "recount", HOSTILE]),
         ("objects/stock/samovar", ["calls wait, in this order", "stock/samovar/recount"]),
         (f"objects/stock/{quote(HOSTILE, safe='')}", [HOSTILE, "Not locked"]),
@@ -97,8 +101,10 @@ def test_a_paused_invocation_shows_its_cause_and_can_be_resumed_killed_and_purge
     wait_for_text(page, "It is paused, because attempt 3 failed")
     wait_for_text(page, "return f\"VAT {customer['vat_id']}\"")
     wait_for_text(page, HOSTILE)
-    page.get_by_role("button", name="Resume").click()
-    wait_for_text(page, "Resume: done")
+    dialog = open_dialog(page, "Resume…")
+    press(dialog, "Resume")
+    wait_for_text(dialog, "KeyError: 'vat_id'")
+    press(dialog, "Close")
     page.get_by_role("button", name="Kill…").click()
     wait_for_text(page, "no code runs")
     page.locator("dialog").get_by_role("button", name="Kill").click()
@@ -107,16 +113,6 @@ def test_a_paused_invocation_shows_its_cause_and_can_be_resumed_killed_and_purge
     page.locator("dialog").get_by_role("button", name="Purge").click()
     page.wait_for_url("**/ui/invocations")
     assert shop.cli("invocations", "describe", bill).code == 3
-
-
-def test_a_schedule_is_run_and_paused(shop: RealNode, page: Any) -> None:
-    open_page(page, shop, "schedules")
-    page.get_by_role("button", name="Run now").click()
-    wait_for_text(page, "was triggered")
-    page.locator("tbody a[href*=invocations]").first.wait_for()
-    page.get_by_role("button", name="Pause").click()
-    page.get_by_role("button", name="Resume").click()
-    page.get_by_role("button", name="Pause").wait_for()
 
 
 def test_a_bulk_action_runs_after_a_preview(shop: RealNode, page: Any) -> None:
@@ -163,7 +159,7 @@ def test_state_is_edited_after_a_preview_of_the_difference(shop: RealNode, page:
     box.fill('{"left": 5, "note": "<b>new</b>"}')
     page.locator(".diff").get_by_text("999").wait_for()
     page.get_by_role("button", name="Change 2 values…").click()
-    page.get_by_role("button", name="Change left, note").click()
+    page.get_by_role("button", name="Change 2 values", exact=True).click()
     page.get_by_text("Changed", exact=True).wait_for()
     assert json.loads(shop.done("call", "stock/spoon/left")) == 5
     box.fill('{"left": 6}')

@@ -75,7 +75,7 @@ def test_pages_of_other_origins_are_refused(guarded: tuple[RealNode, dict[str, s
         assert http_request(node.admin, method, path, **sent)[0] == 403
 
 
-def test_after_sign_in_forbidden_actions_are_disabled(guarded: tuple[RealNode, dict[str, str]], page: Any) -> None:
+def test_after_sign_in_forbidden_actions_are_not_offered(guarded: tuple[RealNode, dict[str, str]], page: Any) -> None:
     node, tokens = guarded
     open_page(page, node, "services/stock/left")
     page.get_by_label("Token").fill("hf_wrong_aaaaaaaaaaaaaaaaaaaaaaaa")
@@ -83,8 +83,8 @@ def test_after_sign_in_forbidden_actions_are_disabled(guarded: tuple[RealNode, d
     page.get_by_text("unknown token").wait_for()
     page.get_by_label("Token").fill(tokens["read-only"])
     page.get_by_role("button", name="Sign in").click()
-    page.get_by_text("Try left").wait_for()
-    assert page.get_by_role("button", name="Call", exact=True).is_disabled()
+    page.get_by_text("Effective settings").wait_for()
+    assert not page.get_by_role("button", name="Call", exact=True).count()
     assert page.evaluate("document.cookie") == ""
     page.get_by_role("button", name="Sign out").click()
     page.get_by_label("Token").wait_for()

@@ -84,6 +84,14 @@ def value_of(value: bytes) -> Any:
         return {"base64": base64.b64encode(value).decode()}
 
 
+def text_of(value: bytes) -> str | None:
+    """Decode bytes as UTF-8, or return None if they are not text."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return None
+
+
 def parse_json(text: str | bytes) -> Any:
     """Parse a user's JSON so that it is valid JSON when it is written again. Raises ValueError, RecursionError.
 

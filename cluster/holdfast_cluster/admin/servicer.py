@@ -428,12 +428,14 @@ class AdminServicer:
         await self._sources.report(request)
         return pb.ReportSourcesResponse()
 
-    @operation(READ, leader_of=_catalog)
+    @operation(READ, leader_of=_catalog, rest="GET /sources")
     async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
+        """List the Kafka subscriptions and outbox tables, with their processes and their lag."""
         return pb.ListSourcesResponse(sources=self._sources.states())
 
-    @operation(OPERATE, leader_of=_catalog, idempotent=False)
+    @operation(OPERATE, leader_of=_catalog, idempotent=False, rest="POST /sources/forget")
     async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
+        """Stop expecting a reader for a source whose process is gone for good."""
         await self._sources.forget(request.name, dry_run=request.dry_run)
         return pb.ForgetSourceResponse()
 
@@ -528,12 +530,14 @@ class AdminServicer:
     async def GetPartition(self, request: pb.PartitionRequest) -> pb.Partition:
         return self.cluster.partition(request)
 
-    @operation(ADMINISTER)
+    @operation(ADMINISTER, rest="PUT /cluster/nodes/{node}/state")
     async def SetNodeState(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
+        """Add, drain or remove a node."""
         return await self.cluster.set_node_state(request)
 
-    @operation(ADMINISTER)
+    @operation(ADMINISTER, rest="PATCH /cluster/settings")
     async def ConfigureCluster(self, request: pb.ConfigureClusterRequest) -> pb.ClusterSettings:
+        """Change the number of replicas per partition."""
         return await self.cluster.configure(request)
 
     @operation(ADMINISTER, rest="POST /cluster/pause")
@@ -546,20 +550,24 @@ class AdminServicer:
         """Start the invocations, timers and schedules of a paused cluster."""
         return await set_cluster_paused(self._node, paused=False)
 
-    @operation(ADMINISTER)
+    @operation(ADMINISTER, rest="PATCH /cluster/partitions/{partition}/placement")
     async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
+        """Choose a partition's leader, or move one of its replicas."""
         return await self.cluster.place_partition(request)
 
-    @operation(OPERATE, leader_of=_named_partition)
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/snapshot")
     async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
+        """Write a partition's tables to disk now."""
         return await self._node.maintenance.snapshot(request)
 
-    @operation(OPERATE, leader_of=_named_partition)
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/trim")
     async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
+        """Remove the log entries of a partition that durable snapshots cover."""
         return await self._node.maintenance.trim(request)
 
-    @operation(OPERATE, leader_of=_named_partition)
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/verify")
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
+        """Compare the replicas of a partition."""
         return await self._node.maintenance.verify(request)
 
     @operation(READ, rest="GET /backup")

@@ -126,7 +126,8 @@ class StateAdmin:
             if len(state.entries) == size or (state.entries and len(value) > bytes_left):
                 return admin_pb2.ListStateResponse(objects=[state], next_page_token=_token(0, name))
             bytes_left -= len(value)
-            state.entries.add(name=_text(name), value=value)
+            expires_at_ms = row.until_ms if isinstance(row, t.Expiring) else 0
+            state.entries.add(name=_text(name), value=value, expires_at_ms=expires_at_ms)
         return admin_pb2.ListStateResponse(objects=[state] if state.entries or state.lists else [])
 
     def _list_all_keys(self, request: admin_pb2.ListStateRequest, size: int) -> admin_pb2.ListStateResponse:

@@ -116,7 +116,10 @@ class DeploymentList(TypedDict):
 
 
 class Registration(TypedDict):
+    """The outcome is created, unchanged or overwritten."""
+
     id: str
+    outcome: str
     services: list[ServiceDocument]
     min_protocol_version: int
     max_protocol_version: int
@@ -166,6 +169,7 @@ async def register_deployment(request: RestRequest, body: RegisterDeployment) ->
         created = True
     registration = Registration(
         id=deployment.id,
+        outcome=pb.RegisterDeploymentResponse.Outcome.Name(response.outcome).lower(),
         services=_services_of(request, deployment, response.offered),
         min_protocol_version=deployment.min_protocol_version,
         max_protocol_version=deployment.max_protocol_version,
@@ -199,7 +203,9 @@ async def move_deployment(request: RestRequest, deployment: str, body: MoveDeplo
         assume_role=body.assume_role_arn,
     )
     response = await request.execute(Admin.MoveDeployment, message)
-    return Reply(_detail(request, response.deployment, response.offered))
+    detail = _detail(request, response.deployment, response.offered)
+    detail["info"] = [{"message": note} for note in response.notes]
+    return Reply(detail)
 
 
 @ROUTES.add("DELETE", "/deployments/{deployment}", Admin.RemoveDeployment, statuses=(202,))

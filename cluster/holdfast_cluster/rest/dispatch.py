@@ -18,7 +18,17 @@ import grpc
 
 from holdfast_cluster.admin.servicer import OPERATIONS, AdminServicer
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_cross_origin
-from holdfast_cluster.rest import deployments, insight, invocations, kafka, limits, openapi, schedules, services
+from holdfast_cluster.rest import (
+    deployments,
+    insight,
+    invocations,
+    kafka,
+    limits,
+    openapi,
+    schedules,
+    services,
+    settings,
+)
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
 from holdfast_cluster.routing.admin_error import AdminError, Forbidden
@@ -44,7 +54,7 @@ def _all_routes() -> Routes:
     for operation in OPERATIONS.values():
         if operation.rest is not None:
             routes.append(generated_route(operation))
-    for module in (insight, deployments, services, invocations, schedules, kafka, limits):
+    for module in (insight, deployments, services, settings, invocations, schedules, kafka, limits):
         for route in module.ROUTES:
             routes.append(route)
     return routes

@@ -12,14 +12,14 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.rest.insight import MissingPartition, Rows, query_reply
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, WrongShape
-from holdfast_cluster.sql.query import Answer
 from holdfast_partition_processor.model.flow import SCOPE, UNLIMITED_AT_ONCE
 from holdfast_proto import admin_pb2 as pb
 
@@ -48,10 +48,17 @@ class Rule(TypedDict):
 
 
 class Limits(TypedDict):
-    """Rows of the SQL tables limits and limit_rules."""
+    """Rows of the SQL tables limits and limit_rules, and the partitions whose limits are missing, if there are any."""
 
     limits: list[dict[str, Any]]
     rules: list[dict[str, Any]]
+    missing: NotRequired[list[MissingPartition]]
+
+
+ExpectedVersion = Annotated[
+    int | None, Query("Refuse the change unless the rule has this version; 0 means that it does not exist.", 2**32 - 1)
+]
+DryRun = Annotated[bool, Query("Only validate the request.")]
 
 
 @ROUTES.add("GET", "/limits", Admin.Query, strict_query=True)
@@ -60,34 +67,37 @@ async def list_limits(
 ) -> Reply[Limits]:
     """List all rules, and the limits that are in use, those with the most waiting invocations first."""
     used = await _rows(request, f"SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {limit}")
-    return Reply(Limits(limits=used, rules=await _rows(request, "SELECT * FROM limit_rules ORDER BY pattern")))
+    rules = await _rows(request, "SELECT * FROM limit_rules ORDER BY pattern")
+    limits = Limits(limits=used["rows"], rules=rules["rows"])
+    if "missing" in used:
+        limits["missing"] = used["missing"]
+    return Reply(limits)
 
 
-async def _rows(request: RestRequest, statement: str) -> list[dict[str, Any]]:
-    def encode(answer: Answer) -> bytes:
-        from holdfast_cluster.sql.result_formats import as_json
-
-        return as_json(answer.result, {})
-
-    rows: list[dict[str, Any]] = json.loads(await request.queries.run(statement, encode))["rows"]
+async def _rows(request: RestRequest, statement: str) -> Rows:
+    rows: Rows = json.loads((await query_reply(request, statement)).content)
     return rows
 
 
 @ROUTES.add("PUT", "/limits/rules/{pattern}", Admin.SetLimit)
-async def put_rule(request: RestRequest, pattern: str, body: NewRule) -> Reply[Rule]:
+async def put_rule(
+    request: RestRequest, pattern: str, body: NewRule, expected_version: ExpectedVersion = None, dry_run: DryRun = False
+) -> Reply[Rule]:
     """Create or replace a rule. A slash in the pattern is written as %2F."""
     at_once = UNLIMITED_AT_ONCE if isinstance(body.at_once, str) else body.at_once
     if min(at_once or 0, body.burst) < 0 or max(at_once or 0, body.burst) >= 1 << 32:
         raise InvalidRequest(f"at_once and burst must be numbers from 0 to {2**32 - 1:,}")
     rule = pb.LimitRule(pattern=pattern, **msgspec.structs.asdict(body) | {"at_once": at_once})
-    response = await request.execute(Admin.SetLimit, pb.SetLimitRequest(rule=rule))
+    message = pb.SetLimitRequest(rule=rule, expected_version=expected_version, dry_run=dry_run)
+    response = await request.execute(Admin.SetLimit, message)
     return Reply(_rule_document(response.rule))
 
 
 @ROUTES.add("DELETE", "/limits/rules/{pattern}", Admin.SetLimit, statuses=(204,))
-async def delete_rule(request: RestRequest, pattern: str) -> Reply[None]:
+async def delete_rule(request: RestRequest, pattern: str, expected_version: ExpectedVersion = None) -> Reply[None]:
     """Delete a rule, so that the limit in the code applies again."""
-    await request.execute(Admin.SetLimit, pb.SetLimitRequest(rule=pb.LimitRule(pattern=pattern), remove=True))
+    message = pb.SetLimitRequest(rule=pb.LimitRule(pattern=pattern), remove=True, expected_version=expected_version)
+    await request.execute(Admin.SetLimit, message)
     return Reply(status=204)
 
 

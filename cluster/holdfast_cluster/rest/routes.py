@@ -283,7 +283,7 @@ def _query_parameters(function: Callable[..., Any], hints: Mapping[str, Any]) ->
             required = parameter.default is inspect.Parameter.empty
             found[argument] = QueryParameter(
                 name=query.name or argument,
-                type=str if value_type == str | None else value_type,
+                type={str | None: str, int | None: int}.get(value_type, value_type),
                 description=query.description,
                 default=None if required else parameter.default,
                 required=required,

@@ -13,10 +13,11 @@ import msgspec
 
 from holdfast_cluster.admin.deployments import openapi
 from holdfast_cluster.admin.deployments.view import options_message
-from holdfast_cluster.admin.documents import parse_json
+from holdfast_cluster.admin.documents import parse_json, text_of
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import NotFound, WrongShape
+from holdfast_cluster.sql.scan.rows import time_text
 from holdfast_partition_processor.catalog.handler_options import read_options
 from holdfast_partition_processor.model.scope import check as check_scope
 from holdfast_partition_processor.model.scope import within
@@ -139,11 +140,15 @@ class StateEntry(TypedDict):
 
     name: str
     text: str | None
+    expires_at: NotRequired[str | None]
 
 
 class ObjectState(TypedDict):
+    """A page of an object's state. The first page has the version, and all but the last have a next_page_token."""
+
     version: str
     entries: list[StateEntry]
+    next_page_token: NotRequired[str]
 
 
 @ROUTES.add("GET", "/services", Admin.ListServices)
@@ -202,13 +207,27 @@ async def get_service_openapi(request: RestRequest, service: str) -> Reply[dict[
 
 @ROUTES.add("GET", "/services/{service}/state", Admin.ListState, strict_query=True)
 async def get_state(
-    request: RestRequest, service: str, key: Annotated[str, Query("The key of the object or workflow.")]
+    request: RestRequest,
+    service: str,
+    key: Annotated[str, Query("The key of the object or workflow.")],
+    page_token: Annotated[str, Query("The next_page_token of the previous response.")] = "",
 ) -> Reply[ObjectState]:
     """Return the state of one key, with the version that makes an edit conditional."""
-    response = await request.execute(Admin.ListState, pb.ListStateRequest(service=service, key=key))
+    response = await request.execute(
+        Admin.ListState, pb.ListStateRequest(service=service, key=key, page_token=page_token)
+    )
     found = response.objects[0] if response.objects else pb.ObjectState()
-    entries = [StateEntry(name=each.name, text=_decoded(each.value)) for each in found.entries]
-    return Reply(ObjectState(version=found.version, entries=entries))
+    state = ObjectState(version=found.version, entries=[_state_entry(each) for each in found.entries])
+    if response.next_page_token:
+        state["next_page_token"] = response.next_page_token
+    return Reply(state)
+
+
+def _state_entry(entry: pb.StateEntry) -> StateEntry:
+    document = StateEntry(name=entry.name, text=text_of(entry.value))
+    if entry.expires_at_ms:
+        document["expires_at"] = time_text(entry.expires_at_ms)
+    return document
 
 
 @ROUTES.add("PATCH", "/services/{service}/state", Admin.EditState, statuses=(202,))
@@ -241,13 +260,6 @@ async def replace_state(request: RestRequest, service: str, body: ReplaceState) 
     message = pb.EditStateRequest(service=service, key=key, set=entries, replace=True, version=body.version or "")
     await request.execute(Admin.EditState, message)
     return Reply(status=202)
-
-
-def _decoded(value: bytes) -> str | None:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return None
 
 
 async def _service(request: RestRequest, name: str) -> pb.Service:

@@ -46,6 +46,8 @@ class Progress:
         feeds: Callable[[], Iterable[Feed]] = tuple,
         problems: Callable[[], Iterable[str]] = tuple,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        lag: Callable[[], int | None] = lambda: None,
     ) -> None:
         """``name`` identifies the source in the cluster: all processes that read it use the same one, and it holds no
         secret. ``feeds`` returns the current feeds, and ``problems`` further problems that the reader logs itself. Both
@@ -55,6 +57,8 @@ class Progress:
         """The failure that keeps the reader from reading, if there is one."""
         self.standby = False
         """Whether this process only waits to take over from another one."""
+        self.lag = lag
+        """Returns the number of this process's records that have no invocation yet, or None if it is unknown."""
         self._feeds = feeds
         self._problems = problems
         self._clock = clock
@@ -117,7 +121,9 @@ class Reporter:
         reports = []
         for source in self._sources():
             source.log_stall()
-            reports.append(pb.SourceReport(name=source.name, problem=source.problem, standby=source.standby))
+            reports.append(
+                pb.SourceReport(name=source.name, problem=source.problem, standby=source.standby, lag=source.lag())
+            )
         await self._deliver(reports)
 
     async def report_stop(self) -> None:

@@ -108,3 +108,14 @@ async def test_the_number_of_sources_is_limited(node, monkeypatch):
         await report(registry, name="another")
     await report(registry)
     assert node.partitions[0].applied_index == 1
+
+
+async def test_the_lag_is_the_sum_over_the_readers_and_unknown_if_one_does_not_know_it(node):
+    registry = registry_of(node)
+    await report(registry, "a", lag=5)
+    await report(registry, "b", lag=0)
+    await report(registry, "c", lag=2)
+    await report(registry, "standby", standby=True)
+    assert registry.states()[0].lag == 7
+    await report(registry, "b")
+    assert not registry.states()[0].HasField("lag")

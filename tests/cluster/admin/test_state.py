@@ -141,3 +141,16 @@ async def test_an_edit_needs_the_current_version(node: MemoryNode, state: StateA
     await state.edit_state(node.catalog, edit)
     with pytest.raises(Refused, match="has changed since it was read"):
         await state.edit_state(node.catalog, edit)
+
+
+@pytest.mark.parametrize("replace", [False, True])
+async def test_an_edit_preserves_the_expiry_of_a_value(node: MemoryNode, state: StateAdmin, replace: bool) -> None:
+    write = pb.SetStateCommandMessage(key=b"token", value=pb.Value(content=b"1"), kept_ms=60_000)
+    node.effects(node.invoke(1, "counter", key="k"), StoredFrame(MessageType.SET_STATE, write.SerializeToString()))
+    expires_at_ms = node.now_ms + 60_000
+    node.now_ms += 1_000
+    changed = [admin_pb2.StateEntry(name="note", value=b"2"), admin_pb2.StateEntry(name="token", value=b"3")]
+    request = admin_pb2.EditStateRequest(service="counter", key="k", set=changed, replace=replace)
+    await state.edit_state(node.catalog, request)
+    [found] = state.list_state(node.catalog, admin_pb2.ListStateRequest(service="counter", key="k")).objects
+    assert [(each.value, each.expires_at_ms) for each in found.entries] == [(b"2", 0), (b"3", expires_at_ms)]

@@ -21,6 +21,7 @@ def test_reads_match_their_schemas(real, ask, key):
         "/health", "/ready", "/cluster-health", "/troubles", "/deployments?count=true", "/services", "/v4/services",
         "/services/counter/handlers", "/services/counter/handlers/add", "/services/counter/openapi", "/limits",
         f"/invocations?key={key}", "/invocations/count?service=counter", f"/invocations/{invocation_id}/stream",
+        "/sources",
     ):  # fmt: skip
         assert ask("GET", path)[0] == 200, path
 
@@ -50,3 +51,23 @@ def test_changes_of_limits_state_and_deployments_match_the_schemas(ask, key):
     assert ask("PATCH", "/services/counter/state", {"object_key": key, "set": {"value": "1"}}) == (202, None)
     [failed] = ask("POST", "/deployments/bulk-delete", {"deployment_ids": ["dp_absent"]})[1]["failed"]
     assert failed["reason"] == "not_found"
+
+
+def test_a_rule_is_previewed_and_changed_only_in_the_expected_version(ask, key):
+    path = f"/limits/rules/{key}"
+    assert ask("PUT", f"{path}?dry_run=true", {"at_once": 3})[0] == 200
+    assert ask("PUT", f"{path}?expected_version=0", {"at_once": 4})[1]["version"] == 1
+    assert ask("PUT", f"{path}?expected_version=0", {"at_once": 5})[0] == 409
+    assert ask("DELETE", f"{path}?expected_version=2")[0] == 409
+    assert ask("DELETE", f"{path}?expected_version=1")[0] == 204
+
+
+def test_settings_are_previewed_and_invalid_ones_are_refused(ask):
+    path, before = "/services/counter/settings", ask("GET", "/services/counter/settings")
+    status, planned = ask("PATCH", f"{path}?dry_run=true", {"handler": "add", "settings": ["abort_timeout=7h"]})
+    assert (status, [(each["handler"], each["new"]) for each in planned["changes"]]) == (200, [("add", "7h")])
+    for handler, settings, refusal in (
+        ("add", [], 400), ("add", ["abort=7h"], 400), ("add", ["private=maybe"], 400), ("", ["private=true"], 404),
+    ):  # fmt: skip
+        assert ask("PATCH", path, {"handler": handler, "settings": settings})[0] == refusal
+    assert ask("GET", path) == before

@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 import msgspec
 
 from holdfast_cluster.admin.display import format_target
-from holdfast_cluster.admin.documents import enum_name, value_of
+from holdfast_cluster.admin.documents import enum_name, text_of, value_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
@@ -43,7 +43,9 @@ class NewSchedule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class ScheduleDocument(TypedDict):
-    """A schedule and its state. Times are in ISO 8601, and durations are strings such as "5m"."""
+    """A schedule and its state. Times are in ISO 8601, and durations are strings such as "5m".
+
+    input_text is the input as it is stored, or null if that is not UTF-8."""
 
     name: str
     target: str
@@ -51,6 +53,7 @@ class ScheduleDocument(TypedDict):
     handler: str
     key: str | None
     input: Any
+    input_text: str | None
     cron: str | None
     every: str | None
     time_zone: str | None
@@ -155,6 +158,7 @@ def schedule_document(state: pb.ScheduleState) -> ScheduleDocument:
         "handler": given.handler,
         "key": given.key if given.HasField("key") else None,
         "input": value_of(given.input),
+        "input_text": text_of(given.input),
         "cron": given.cron or None,
         "every": _duration_text(given.every_ms),
         "time_zone": given.time_zone or None,

@@ -34,6 +34,8 @@ PROCESSES_MAX = 100
 """Maximum number of processes tracked for one source; the one that reported longest ago is dropped."""
 NAME_CHARACTERS_MAX = 1_000
 PROBLEM_CHARACTERS_MAX = 500
+LAG_MAX = 2**53
+"""Limit on the lag of one process, so that the sum over all processes fits into 64 bits."""
 _PREFIX = "source/"
 
 
@@ -44,6 +46,7 @@ class _Report(msgspec.Struct, frozen=True):
     standby: bool
     problem: str
     problem_since_ms: int
+    lag: int | None
 
 
 class SourceRegistry:
@@ -119,6 +122,9 @@ class SourceRegistry:
         state = pb.SourceState(name=name, processes=sorted(live), stored_subscription=subscribed)
         # A standby that fails does not matter while another process reads.
         readers = {process: report for process, report in live.items() if not report.standby}
+        lags = [each.lag for each in readers.values() if each.lag is not None]
+        if readers and len(lags) == len(readers):
+            state.lag = sum(lags)
         problems = [(each.problem_since_ms, each.problem) for each in (readers or live).values() if each.problem]
         if problems:
             state.status = pb.SourceState.BLOCKED
@@ -142,7 +148,8 @@ class SourceRegistry:
         reports = self._reports.setdefault(source.name, {})
         last = reports.pop(process, None)
         since_ms = last.problem_since_ms if last is not None and last.problem else now_ms
-        reports[process] = _Report(now_ms, source.standby, source.problem[:PROBLEM_CHARACTERS_MAX], since_ms)
+        lag = min(source.lag, LAG_MAX) if source.HasField("lag") else None
+        reports[process] = _Report(now_ms, source.standby, source.problem[:PROBLEM_CHARACTERS_MAX], since_ms, lag)
         if len(reports) > PROCESSES_MAX:
             del reports[next(iter(reports))]
 

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast_cluster.admin.deployments import settings as service_options
 from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
-from holdfast_cluster.cli.common.durations import format_span
-from holdfast_cluster.cli.common.failure import NOT_FOUND, CommandFailed
+from holdfast_cluster.cli.common.durations import duration_ms, format_span
+from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import one_line, print_fields, print_json, print_table
-from holdfast_cluster.cli.services import settings as service_options
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, endpoint_pb2
@@ -143,7 +143,10 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
 
     service, _, handler = target.partition("/")
     with connect(address) as node:
-        given, reset = service_options.parse(settings)
+        try:
+            given, reset = service_options.parse(settings, duration_ms)
+        except service_options.BadSetting as error:
+            raise CommandFailed(str(error), USAGE) from error
         if settings and not is_dry_run():
             request = admin_pb2.ConfigureServiceRequest(service=service, handler=handler, set=given, reset=reset)
             found = node.rpc(node.admin.ConfigureService, request)

@@ -25,7 +25,8 @@ def list_sources(address: str, as_json: bool) -> None:
     """List the sources, the processes that read them, and what keeps them from making progress.
 
     A source is "reading", "blocked" (its process reports a problem), "silent" (no process has reported reading it for
-    15 seconds) or "awaited" (no report yet, for less than 15 seconds).
+    15 seconds) or "awaited" (no report yet, for less than 15 seconds). Its lag is the number of records that have no
+    invocation yet.
 
     \b
     Example:
@@ -40,10 +41,16 @@ def list_sources(address: str, as_json: bool) -> None:
         print_json(document_of(response))
         return
     rows = [
-        [each.name, pb.SourceState.Status.Name(each.status).lower(), ", ".join(each.processes), each.problem]
+        [
+            each.name,
+            pb.SourceState.Status.Name(each.status).lower(),
+            f"{each.lag:,}" if each.HasField("lag") else "",
+            ", ".join(each.processes),
+            each.problem,
+        ]
         for each in response.sources
     ]
-    print_table(["source", "status", "processes", "problem"], rows, empty="no sources")
+    print_table(["source", "status", "lag>", "processes", "problem"], rows, empty="no sources")
 
 
 @sources.command(short_help="Forget a source that was shut down permanently.")

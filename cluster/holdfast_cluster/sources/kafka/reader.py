@@ -77,7 +77,7 @@ class TopicReader:
         self._cluster = cluster
         self._feeds: dict[TopicPartitionId, tuple[str, Feed]] = {}  # with their sequence names
         self._progress = Progress(
-            subscription.name, lambda: [feed for _, feed in list(self._feeds.values())], self._problems
+            subscription.name, lambda: [feed for _, feed in list(self._feeds.values())], self._problems, lag=self._lag
         )
         self._progress.standby = True  # until the group assigns a partition
         self._blocker = self._progress.blocker
@@ -112,6 +112,12 @@ class TopicReader:
             lag = None if member is None else member.lag(tp)
             if lag is not None:
                 yield Reading(m.SOURCE_LAG, lag, (source, f"{tp[0]}[{tp[1]}]"))
+
+    def _lag(self) -> int | None:
+        member = self._member
+        lags = [] if member is None else [member.lag(tp) for tp in self._feeds]
+        known = [lag for lag in lags if lag is not None]
+        return sum(known) if lags and len(known) == len(lags) else None
 
     def _problems(self) -> list[str]:
         member = self._member

@@ -158,7 +158,7 @@ class OutboxReader:
         self._database = table.database
         self._name = table.database.name
         self._connection = cluster.connection()
-        self._progress = Progress(table.database.location, self._feeds, self._problems)
+        self._progress = Progress(table.database.location, self._feeds, self._problems, lag=lambda: self._waiting_rows)
         self._thread = WorkerThread("outbox")
         self._delivery: Delivery | None = None
         self._accepted: set[Shape] = set()  # the cluster has accepted the last row of each of these shapes

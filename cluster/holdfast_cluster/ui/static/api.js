@@ -21,12 +21,12 @@ export const quoteBigIntegers = json => json.replace(/"(?:[^"\\]|\\.)*"|[-+.\w]+
 /** Writes ~ for % in the path of a URL, because proxies decode or refuse some escapes. The node reverses this. */
 const proxySafe = url => url.replace(/^[^?]*/, path => path.replaceAll("~", "%7E").replaceAll("%", "~"));
 
-async function request(method, path, body, seconds = 20) {
+async function request(method, path, body, seconds = 20, headers = {}) {
 	let response;
 	try {
 		response = await fetch(ROOT + proxySafe(path), {
 			method,
-			headers: { accept: "application/json", "x-holdfast-ui": "1", ...(body === undefined ? {} : { "content-type": "application/json" }) },
+			headers: { accept: "application/json", "x-holdfast-ui": "1", ...(body === undefined ? {} : { "content-type": "application/json" }), ...headers },
 			body,
 			signal: AbortSignal.timeout(seconds * 1000)
 		});
@@ -40,13 +40,20 @@ async function request(method, path, body, seconds = 20) {
 	} catch {
 		// A handler's response need not be JSON.
 	}
-	if (!response.ok) throw new ApiError(document?.message ?? `the node returned HTTP ${response.status}`, response.status);
-	return { document, text, id: response.headers.get("x-restate-id"), missing: response.headers.get("x-holdfast-missing-partitions") };
+	const id = response.headers.get("x-restate-id"); // The invocation that a call has started.
+	if (!response.ok) throw Object.assign(new ApiError(document?.message ?? `the node returned HTTP ${response.status}`, response.status), { id });
+	return { document, text, id, missing: response.headers.get("x-holdfast-missing-partitions") };
 }
 
 /** Sends a request to a REST route, and resolves to the JSON of the response. Throws ApiError. */
 export const rest = async (method, path, body, seconds) => (await request(method, `api/${path}`, JSON.stringify(body), seconds)).document;
 const part = encodeURIComponent;
+/** Returns a query string with the parameters that have a value other than false. */
+const parameters = named => new URLSearchParams(Object.entries(named).filter(([, value]) => value != null && value !== false));
+/** Resolves to null if the token may not make the request, so that a page can leave out one section. */
+export const unlessForbidden = response => response.catch(error => (error.status === 403 ? null : Promise.reject(error)));
+/** Returns a unique string. `crypto.randomUUID` is not available on pages without TLS. */
+export const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 export const quote = text => `'${String(text).replaceAll("'", "''")}'`;
 export const list = texts => `(${texts.map(quote).join(", ")})`;
 /** Returns a LIKE pattern that matches any string containing `text` literally. */
@@ -77,17 +84,77 @@ export const invocations = async which => readable(await query(`SELECT ${COLUMNS
 export const matching = async (filter, page) => readable(await table("GET", `invocations?${new URLSearchParams([...filter, ...Object.entries({ ...page, columns: COLUMNS })])}`));
 export const countMatching = filter => table("GET", `invocations/count?${new URLSearchParams(filter)}`);
 export const deployments = async () => (await rest("GET", "deployments?count=false")).deployments;
+/** The deployments with `pinned_invocations` and `drained`, for which the nodes scan all invocations. */
+export const countedDeployments = async () => (await rest("GET", "deployments?count=true", undefined, 60)).deployments;
+export const registerDeployment = body => rest("POST", "deployments", body, 60);
+export const moveDeployment = (id, body) => rest("PATCH", `deployments/${part(id)}`, body, 60);
+export const removeDeployment = (id, force) => rest("DELETE", `deployments/${part(id)}?${parameters({ force })}`, undefined, 60);
+export const removeDeployments = deployment_ids => rest("POST", "deployments/bulk-delete", { deployment_ids }, 60);
+export const workers = () => rest("GET", "workers");
+export const rollBackWorkers = (version, dry_run) => rest("POST", "workers/rollback", { version, dry_run });
+/** Counts the unfinished invocations by service, deployment and status. */
+export const unfinishedCounts = () =>
+	query("SELECT target_service_name AS service, pinned_deployment_id AS deployment, status, count(*) AS n FROM sys_invocation WHERE status <> 'completed' GROUP BY 1, 2, 3");
+
 export const services = async () => (await rest("GET", "services")).services;
 export const service = name => rest("GET", `services/${part(name)}`);
-export const act = (verb, ids) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids }, 60);
-export const restartFrom = (id, entry) => rest("PATCH", `invocations/${part(id)}/restart-as-new?keep_through=${entry - 1}`);
-export const state = (name, key) => rest("GET", `services/${part(name)}/state?key=${part(key)}`);
+export const settings = async name => (await rest("GET", `services/${part(name)}/settings`)).settings;
+export const overrideSettings = (name, handler, settings, dry_run) => rest("PATCH", `services/${part(name)}/settings?${parameters({ dry_run })}`, { handler, settings });
+export const openApi = async name => (await request("GET", `api/services/${part(name)}/openapi`)).text;
+
+export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
+export const restartFrom = (id, entry, deployment) => rest("PATCH", `invocations/${part(id)}/restart-as-new?${parameters({ keep_through: entry - 1, deployment })}`);
+const TEXT = { "content-type": "text/plain; charset=utf-8" };
+/** For a signal and an awakeable, `body` is the error's message if `rejects` is set, and otherwise JSON. */
+export const signal = (id, name, rejects, body, key) =>
+	request("POST", `call/restate/invocation/${part(id)}/signal/${part(name)}${rejects ? "/reject" : ""}`, body, 20, { "idempotency-key": key, ...(rejects && TEXT) });
+export const completeAwakeable = (id, rejects, body) => request("POST", `call/restate/awakeables/${part(id)}/${rejects ? "reject" : "resolve"}`, body, 20, rejects ? TEXT : {});
+
+const STATE_PAGES_MAX = 10;
+/** Resolves to the state of a key. It has a `next_page_token` if there are too many values to load. */
+export async function state(name, key) {
+	const page = page_token => rest("GET", `services/${part(name)}/state?${parameters({ key, page_token })}`);
+	const found = await page();
+	for (let pages = 1; found.next_page_token && pages < STATE_PAGES_MAX; pages++) {
+		const { entries, next_page_token } = await page(found.next_page_token);
+		Object.assign(found, { entries: [...found.entries, ...entries], next_page_token });
+	}
+	return found;
+}
+export const clearState = (name, object_key, version) => rest("POST", `services/${part(name)}/state`, { object_key, new_state: {}, version });
 /** The node refuses the edit if the state has changed since `version`. */
 export const editState = (name, object_key, set, clear, version) => rest("PATCH", `services/${part(name)}/state`, { object_key, set, clear, version });
 
-export const limits = async () => (await rest("GET", "limits?limit=200")).limits;
+export const LIMITS_MAX = 2000;
+export async function limits() {
+	const { missing, ...found } = await rest("GET", `limits?limit=${LIMITS_MAX}`);
+	return { ...found, missing: missing?.map(one => one.partition).join(",") };
+}
+export const setRule = (pattern, rule, options) => rest("PUT", `limits/rules/${part(pattern)}?${parameters(options)}`, rule);
+export const resetRule = (pattern, expected_version) => rest("DELETE", `limits/rules/${part(pattern)}?${parameters({ expected_version })}`);
+
 export const schedules = () => rest("GET", "schedules?limit=10000");
-export const schedule = (verb, name) => rest(verb === "run" ? "POST" : "PATCH", `schedules/${part(name)}/${verb}`);
+export const schedule = name => rest("GET", `schedules/${part(name)}?next=5`);
+export const controlSchedule = (verb, name) => rest(verb === "run" ? "POST" : "PATCH", `schedules/${part(name)}/${verb}`);
+export const deleteSchedule = name => rest("DELETE", `schedules/${part(name)}`);
+export const backfillSchedule = (name, period, dry_run) => rest("POST", `schedules/${part(name)}/backfill?${parameters({ dry_run })}`, period);
+/** `input` is JSON text, or null. It is not parsed here, because that would round large numbers. */
+export async function saveSchedule(fields, input, { replace, dryRun }) {
+	const body = input ? `${JSON.stringify(fields).slice(0, -1)},"input":${input}}` : JSON.stringify(fields);
+	const [method, path] = replace ? ["PUT", `schedules/${part(fields.name)}`] : ["POST", "schedules"];
+	return (await request(method, `api/${path}?${parameters({ dry_run: dryRun })}`, body)).document;
+}
+
+export const sources = async () => (await rest("GET", "sources")).sources;
+export const forgetSource = (name, dry_run) => rest("POST", "sources/forget", { name, dry_run });
+export const backup = () => rest("GET", "backup");
+export const flushBackup = id => rest("POST", "backup/flush", { id });
+
+export const controlCluster = verb => rest("POST", `cluster/${verb}`, {}, 60);
+export const setNodeState = (node, state, force) => rest("PUT", `cluster/nodes/${part(node)}/state`, { state, force }, 60);
+export const setReplication = replication => rest("PATCH", "cluster/settings", { replication });
+export const placePartition = (number, placement) => rest("PATCH", `cluster/partitions/${number}/placement`, placement);
+export const maintainPartition = (number, task) => rest("POST", `cluster/partitions/${number}/${task}`, {}, 600);
 
 export const journal = (id, from = 0, size = 1000) => rest("GET", `invocations/${part(id)}/journal?from=${from}&size=${size}`);
 export const logs = id => query(`SELECT at, level, logger, text, attempt FROM sys_logs WHERE id = ${quote(id)}`);
@@ -100,4 +167,4 @@ export const version = () => rest("GET", "version");
 /** Long-polls until something has changed since `mark`, or until the node's timeout. */
 export const changes = mark => rest("GET", `changes?after=${part(mark ?? "")}`, undefined, 40);
 /** Calls a handler. `body` is already encoded as JSON. */
-export const call = (path, body) => request("POST", `call/${path}`, body, 900);
+export const call = (path, body, headers) => request("POST", `call/${path}`, body, 900, headers);

@@ -8,11 +8,18 @@ const PAGES = [
 	["", "Home", "home"],
 	["invocations", "Invocations", "invocations"],
 	["services", "Services", "services"],
+	["deployments", "Deployments", "deployments"],
 	["objects", "Objects", "objects"],
+	["limits", "Limits", "limits"],
 	["schedules", "Schedules", "scheduled"],
+	["sources", "Sources", "sources"],
 	["cluster", "Cluster", "cluster"],
+	["backup", "Backup", "backup"],
 	["sql", "SQL", "sql"]
 ];
+
+// The modules that show one item of a list, as in invocations/ID.
+const DETAIL_MODULES = { invocations: "invocation", services: "service", schedules: "schedule" };
 
 const IDLE_REFRESH_MS = 20_000; // A page is reloaded after this long even if the node reports no change.
 
@@ -51,13 +58,16 @@ function frame() {
 }
 const drawFrame = () => patch(document.getElementById("nav"), frame());
 
-/** Shows the page for the URL. Its module returns { title, every, load, view }: `load` fetches data and `view` renders it. */
+/**
+ * Shows the page for the URL. Its module returns { title, every, polls, load, view }: `load` fetches data and `view` renders it.
+ * It is loaded again when the node reports a change, at most `every` milliseconds; with `polls`, also without a change.
+ */
 async function show() {
 	page?.stop();
 	const [name = "", ...rest] = here();
 	const main = document.getElementById("main");
 	const known = PAGES.find(([path]) => path === name);
-	const module = !known ? null : name === "invocations" && rest[0] ? "invocation" : name === "services" && rest[0] ? "service" : name || "home";
+	const module = !known ? null : (rest[0] && DETAIL_MODULES[name]) || name || "home";
 	const me = (page = { stopped: false, stop: () => ((me.stopped = true), clearTimeout(me.timer), me.left?.()) });
 	drawFrame();
 	const current = document.querySelector("#nav [aria-current]");
@@ -110,7 +120,7 @@ async function show() {
 		}
 		// Slow requests are repeated less often.
 		me.next = Date.now() + Math.max(me.page.every ?? 0, 5 * (Date.now() - startedAt));
-		if (!me.stopped && me.page.every && !mustSignIn) me.timer = setTimeout(load, failed ? 3000 : IDLE_REFRESH_MS);
+		if (!me.stopped && me.page.every && !mustSignIn) me.timer = setTimeout(load, failed ? 3000 : me.page.polls ? me.next - Date.now() : IDLE_REFRESH_MS);
 	}
 	me.changed = () => {
 		if (me.stopped || !me.page?.every || failed || mustSignIn) return;

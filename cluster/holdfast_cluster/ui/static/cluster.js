@@ -2,20 +2,55 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
+import { changeNode, changeReplication, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
+import { actionButton, warning } from "./forms.js";
 import { ago, grid, head, icon, part, quiet, state } from "./parts.js";
 
-export default function cluster() {
+const PROCESS_SEPARATOR = "+"; // It precedes the number in the names of a node's further processes.
+
+export default function cluster({ load }) {
+	const button = (permission, label, action, props) => actionButton(permission, label, () => action().then(load), props);
+
+	function nodeActions(node) {
+		if (node.name.includes(PROCESS_SEPARATOR)) return null; // A process changes together with its node.
+		const verbs = { active: node.alive ? ["drain"] : ["drain", "remove"], draining: ["add", "remove"], removed: ["add"] }[node.state];
+		return verbs.map(verb => [button("administer", { drain: "Drain…", add: "Add…", remove: "Remove…" }[verb], () => changeNode(verb, node)), " "]);
+	}
+
+	function partitionActions(partition, nodes) {
+		const isTarget = node => node.alive && node.state === "active" && !partition.replicas.some(replica => replica.node === node.name);
+		const targets = nodes.filter(isTarget).map(node => node.name);
+		return [
+			partition.replicas.length > 1 && button("administer", "Leader…", () => transferLeadership(partition)),
+			" ",
+			targets.length > 0 && button("administer", "Move…", () => moveReplica(partition, targets)),
+			" ",
+			button("operate", "Maintain…", () => maintainPartition(partition))
+		];
+	}
+
 	return {
 		title: "Cluster",
 		every: 2000,
-		load: api.cluster,
-		view({ cluster: name, controller, replication, nodes, partitions, findings }) {
+		async load() {
+			const [status, { troubles }] = await Promise.all([api.cluster(), api.troubles()]);
+			return { ...status, paused: troubles.some(one => one.kind === "cluster_paused") };
+		},
+		view({ cluster: name, controller, replication, nodes, partitions, findings, paused }) {
 			const wrong = findings.filter(finding => finding.severity !== "note"); // Notes are shown with their partitions.
 			const copies = Math.min(replication, nodes.length),
 				spare = (copies - 1) >> 1;
 			const leaderless = partitions.filter(one => !one.leader).length;
 			return [
-				head("Cluster", quiet(name)),
+				head(
+					"Cluster",
+					quiet(name),
+					h("span.grow"),
+					button("administer", "Add a node…", () => changeNode("add")),
+					button("administer", "Replication…", () => changeReplication(replication)),
+					button("administer", paused ? "Resume…" : "Pause…", () => setClusterPaused(!paused), { class: paused && "primary" })
+				),
+				paused && warning("The cluster is paused: no handler starts and no timer fires."),
 				wrong.length
 					? h(
 							"ul.todo",
@@ -38,7 +73,8 @@ export default function cluster() {
 								partitions.map(one => h("th", { scope: "col", title: `partition ${one.partition}` }, String(one.partition))),
 								h("th.n", "Leads"),
 								h("th.n", "Replicas"),
-								h("th", "Address")
+								h("th.n", "Address"),
+								h("td")
 							)
 						),
 						h(
@@ -57,7 +93,8 @@ export default function cluster() {
 									partitions.map(one => cell(one, node)),
 									h("td.n", String(node.leads)),
 									h("td.n", String(node.keeps)),
-									h("td", h("code.quiet", node.http_address))
+									h("td.n", h("code.quiet", node.http_address)),
+									h("td.n", nodeActions(node))
 								)
 							)
 						)
@@ -78,7 +115,7 @@ export default function cluster() {
 				part(
 					"Partitions",
 					grid(
-						["Partition", "Leader", "#Term", "#Last index", "#Running", "Activity"],
+						["Partition", "Leader", "#Term", "#Last index", "#Running", "Activity", "#"],
 						partitions.map(one => [
 							String(one.partition),
 							String(one.partition),
@@ -86,7 +123,8 @@ export default function cluster() {
 							String(one.term),
 							number(Number(one.last_index)),
 							String(one.running_invocations),
-							one.going_on
+							one.going_on,
+							one.leader && partitionActions(one, nodes)
 						])
 					)
 				)

@@ -19,7 +19,7 @@ export const previewList = rows =>
 		rows.map(row => row && h("li", h("span", row[0]), h("b", row.slice(1))))
 	);
 
-export const warning = (...text) => h("p.note", icon("warning"), h("span", ...text));
+export const warning = (...text) => h("p.note", icon("warning"), h("span", text));
 
 /** Quotes a word for a POSIX shell, if that is necessary. */
 const shellWord = word => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -58,12 +58,12 @@ export function failureText(error) {
 
 const CHOICES = ["select", "checkbox"];
 
-function control({ name, label, type = "text", options, hint, required, placeholder, readonly }, value, set) {
+function control({ name, label, type = "text", options, hint, required, placeholder, half }, value, set) {
 	if (type === "checkbox") {
 		const box = h("input", { type, name, checked: !!value, onchange: event => set(event.target.checked) });
 		return h("label.check", { key: name }, box, h("span", label, hint && h("small", ` ${hint}`)));
 	}
-	const typed = { name, value, required, placeholder, readonly, spellcheck: "false", autocomplete: "off", oninput: event => set(event.target.value) };
+	const typed = { name, value, required, placeholder, spellcheck: "false", autocomplete: "off", oninput: event => set(event.target.value) };
 	const input =
 		type === "select"
 			? h(
@@ -74,7 +74,7 @@ function control({ name, label, type = "text", options, hint, required, placehol
 			: type === "lines"
 				? h("textarea.code", { ...typed, rows: 3 })
 				: h("input", { ...typed, type: "text" });
-	return h("label.field", { key: name }, h("span", label, hint && h("small", ` ${hint}`)), input);
+	return h(half ? "label.field.half" : "label.field", { key: name }, h("span", label, hint && h("small", ` ${hint}`)), input);
 }
 
 /**
@@ -82,14 +82,15 @@ function control({ name, label, type = "text", options, hint, required, placehol
  *
  * title, explanation   What the action does.
  * fields               A list, or a function from the values to a list, of { name, label, type, value, hint, required,
- *                      placeholder, readonly, options }. The type is text, lines, checkbox, or select with [value, text]
- *                      options. Falsy entries are skipped. Values are strings, and booleans for checkboxes.
+ *                      placeholder, half, options }. The type is text, lines, checkbox, or select with [value, text]
+ *                      options. Falsy entries are skipped. Two fields with `half` share a line. Values are strings, and
+ *                      booleans for checkboxes.
  * preview(values)      Optional and async. Renders what would happen, or throws to forbid the action. It runs by itself
  *                      if no field takes text, and otherwise from a button. Only previewed values can be submitted.
  * confirm, danger      The label of the submit button, or a function from the values to it, and whether it is red.
  * submit(values)       Async. Sends the request.
- * result(answer)       Optional. Renders what happened, and keeps the dialog open to show it. It is called with a second
- *                      argument, `update(content)`, that replaces the content and returns false once the dialog is closed.
+ * result(answer)       Optional. Renders what happened, and the dialog stays open unless it returns nothing. Its second
+ *                      argument, `update(content)`, replaces the content and returns false once the dialog is closed.
  * command(values)      Optional. Returns the equivalent `commandLine`.
  */
 export function formDialog({ title, explanation, fields = [], preview, confirm, danger, submit, result, command }) {
@@ -127,8 +128,9 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 		} catch (failure) {
 			if (startedAt === edits) error = failure.message;
 		}
-		if (startedAt === edits) busy = false;
-		redraw();
+		if (startedAt !== edits) return;
+		busy = false;
+		showEnd();
 	}
 
 	async function runSubmit() {
@@ -140,11 +142,18 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 			error = failureText(failure);
 		}
 		isSubmitting = false;
-		if (error) return redraw();
-		if (!result) return box.close();
-		outcome = [result(answer, content => ((outcome = [content]), redraw(), box.open))];
+		if (error) return showEnd();
+		const content = result?.(answer, later => ((outcome = [later]), redraw(), box.open));
+		if (!content) return box.close();
+		outcome = [content];
 		redraw();
 		box.querySelector("footer button").focus();
+	}
+
+	/** Redraws, and scrolls a long dialog to its preview or error. */
+	function showEnd() {
+		redraw();
+		box.scrollTop = box.scrollHeight;
 	}
 
 	function onsubmit(event) {
@@ -159,7 +168,7 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 		const asksForPreview = needsPreview() && (!previewsByItself() || error);
 		return [
 			explanation && h("p", { key: "explanation" }, explanation),
-			controls.length > 0 && h("fieldset.controls", { key: "controls", inert: isSubmitting }, controls),
+			controls.length > 0 && h("fieldset.controls", { key: "controls" }, controls),
 			h("div", { key: "preview", role: "status", label: "Preview" }, previewed, busy && h("p.quiet", "Checking…")),
 			error && h("p.note.bad", { key: "error", role: "alert" }, icon("warning"), h("span", richText(error, false))),
 			command && !needsPreview() && h("p.quiet", { key: "command" }, "Equivalent command: ", h("code", withAddress(command(values)))),

@@ -3,7 +3,9 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { chart } from "./chart.js";
 import { count, duration, number } from "./format.js";
-import { ago, choice, copy, actionLabel, empty, grid, head, icon, link, needs, perform, quiet, richText, toObject, url } from "./parts.js";
+import { actionButton } from "./forms.js";
+import { ago, choice, copy, empty, grid, head, icon, link, quiet, richText, toObject, url } from "./parts.js";
+import { actionLabel, perform } from "./steering.js";
 
 const SPANS = [
 	[15, "15 min"],
@@ -122,7 +124,7 @@ export default function home({ draw, load }) {
 					tone,
 					[link(to, {}, h("b", name)), words, lasts],
 					[why],
-					n > 0 && h("button", { onclick: again, ...needs("operate") }, actionLabel("resume", n, one.kind === "paused" ? "Resume" : "Retry now"))
+					n > 0 && actionButton("operate", actionLabel("resume", n, one.kind === "paused" ? "Resume" : "Retry now"), again)
 				)
 			);
 		}

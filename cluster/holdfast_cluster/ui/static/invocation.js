@@ -2,7 +2,10 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { clock, count, duration, moment, number, pretty, took } from "./format.js";
-import { ago, copy, dialog, actionLabel, facts, grid, icon, link, needs, part, perform, quiet, richText, toast, state, tags, target, ACTIONS, stateOf, toInvocation } from "./parts.js";
+import { actionButton } from "./forms.js";
+import { ago, copy, facts, grid, icon, link, may, part, quiet, richText, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
+import { completeAwakeable, sendSignal } from "./signals.js";
+import { ACTIONS, actionLabel, perform, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
 
 const PART = 200;
@@ -31,7 +34,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				called = journal.journal.filter(entry => entry.entry_type.endsWith("CallInvocationId")).map(entry => entry.detail);
 			const callees = called.length ? await api.invocations(`id IN ${api.list(called.slice(0, 200))} ORDER BY created_at`) : [];
 			const callers = [];
-			for (let by = row.invoked_by_id; by && callers.length < 6; by = callers[0].invoked_by_id) {
+			for (let by = row.invoked_by_id; by?.startsWith("inv_") && callers.length < 6; by = callers[0].invoked_by_id) {
 				const [caller] = await api.invocations(`id = ${api.quote(by)}`);
 				if (!caller) break;
 				callers.unshift(caller);
@@ -62,10 +65,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				title(row),
 				about(row),
 				why?.invocations.length > 0 && whySection(why),
+				journal.awaiting.length > 0 && awaited(row, journal.awaiting),
 				failures(row, journal),
 				journal.size > 0 && !journal.journal.length
 					? h("p.note", icon("warning"), "The journal has been removed: it is retained for journal_retention after completion.")
-					: timeline({ lanes, createdAt, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && restart }),
+					: timeline({ lanes, createdAt, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && may("operate") && (lane => restart(row, lane)) }),
 				h(
 					"div.pair",
 					body("Input", input?.detail),
@@ -121,24 +125,30 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			h(
 				"div.actions",
 				{ role: "toolbar", label: "Actions" },
-				fits.map(([verb]) =>
-					h(
-						"button",
-						{
-							key: verb,
-							...needs("operate"),
-							class: verb === "resume" ? "primary" : null,
-							onclick: async () => {
-								const answer = await perform(verb, [row]).catch(() => null);
-								if (answer && verb === "purge") go("invocations");
-								else if (answer) load();
-							}
-						},
-						actionLabel(verb, 1)
-					)
-				)
+				fits.map(([verb]) => actionButton("operate", actionLabel(verb, 1), () => act(verb, row), { class: verb === "resume" && row.status !== "suspended" && "primary" })),
+				!row.completed_at && actionButton("call", "Signal…", () => sendSignal(row).then(load))
 			)
 		);
+	}
+
+	async function act(verb, row) {
+		const answer = await perform(verb, [row]);
+		const isGone = verb === "purge" && answer && !(await api.invocations(`id = ${api.quote(id)}`)).length;
+		isGone ? go("invocations") : load();
+	}
+
+	function awaited(row, awaiting) {
+		const line = ({ type, id: awakeable, name: signal }) =>
+			h(
+				"li",
+				{ key: awakeable ?? signal },
+				quiet(type),
+				awakeable ? copy(awakeable) : h("b", signal),
+				awakeable
+					? actionButton("call", "Resolve or reject…", () => completeAwakeable(row, awakeable).then(load))
+					: actionButton("call", "Send…", () => sendSignal(row, signal).then(load))
+			);
+		return part("Awaited from outside", h("ul.list", awaiting.map(line)));
 	}
 
 	function about(row) {
@@ -148,7 +158,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			[
 				"Started",
 				h("time", { datetime: row.created_at }, moment(row.created_at)),
-				` by ${{ ingress: "a client", service: "a handler", schedule: "a schedule" }[row.invoked_by] ?? "an operator"}`
+				row.invoked_by === "schedule"
+					? [" by the schedule ", link(`schedules/${url(row.invoked_by_id)}`, {}, row.invoked_by_id)]
+					: ` by ${{ ingress: "a client", service: "a handler" }[row.invoked_by] ?? "an operator"}`
 			],
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
@@ -180,7 +192,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 										"p.remedy",
 										one.id !== id &&
 											["paused", "backing_off"].includes(one.status) &&
-											h("button", { ...needs("operate"), onclick: () => resume(one.id) }, one.status === "paused" ? "Resume it" : "Retry it now"),
+											actionButton("operate", one.status === "paused" ? "Resume it…" : "Retry it now…", () => resume(one.id)),
 										h("span", sentence(cause.remedy))
 									)
 							)
@@ -195,22 +207,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		if (await perform("resume", await api.invocations(`id = ${api.quote(other)}`))) load();
 	}
 
-	async function restart({ index, name }) {
-		const confirmed = await dialog({
-			title: `Restart from ${name || "here"}?`,
-			confirm: "Restart",
-			body: () =>
-				h(
-					"div",
-					h("p", "A new invocation starts with the journal entries before this line. Steps from here on run again."),
-					h("p.quiet", richText(`Equivalent command: \`holdfast invocations restart ${id} --keep-through ${index - 1}\``))
-				)
-		});
-		if (confirmed)
-			await api.restartFrom(id, index).then(
-				answer => go(`invocations/${answer.new_invocation_id}`),
-				error => toast(error.message)
-			);
+	async function restart(row, lane) {
+		const restarted = await restartFrom(row, lane);
+		if (restarted) go(`invocations/${restarted}`);
 	}
 
 	function failures(row, { events, stacktrace }) {

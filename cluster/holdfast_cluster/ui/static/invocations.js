@@ -3,7 +3,9 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, duration, number, since, took } from "./format.js";
-import { ago, choice, actionLabel, empty, filters, head, icon, incomplete, link, needs, perform, quiet, richText, toast, state, tags, target, until, STATES, ACTIONS, stateOf } from "./parts.js";
+import { actionButton } from "./forms.js";
+import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateOf } from "./parts.js";
+import { ACTIONS, actionLabel, perform } from "./steering.js";
 
 const PAGE = 100;
 const COUNT_WAIT_MS = 400;
@@ -298,17 +300,7 @@ export default function invocations({ draw, load, go }) {
 			"div.bulk",
 			{ role: "toolbar", label: "Selected", key: "bulk" },
 			h("strong", count(rows.length, "selected", "selected")),
-			fits.map(([verb]) =>
-				h(
-					"button",
-					{
-						key: verb,
-						...needs("operate"),
-						onclick: () => perform(verb, rows).then(done => done && (chosen.clear(), load()))
-					},
-					actionLabel(verb, rows.length)
-				)
-			),
+			fits.map(([verb]) => actionButton("operate", actionLabel(verb, rows.length), () => perform(verb, rows).then(done => done && (chosen.clear(), load())))),
 			h("button.plainly", { onclick: () => (chosen.clear(), draw()) }, "Clear")
 		);
 	}

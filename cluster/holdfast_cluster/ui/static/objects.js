@@ -2,7 +2,9 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
-import { ago, dialog, empty, facts, filters, grid, head, icon, link, needs, part, quiet, richText, toast, state, toInvocation, toObject, url } from "./parts.js";
+import { actionButton, warning } from "./forms.js";
+import { ago, empty, filters, grid, head, icon, link, may, part, quiet, toInvocation, toObject, until, url } from "./parts.js";
+import { changeValues, clearAll, editText } from "./state-actions.js";
 
 const SHOWN = 200;
 
@@ -77,35 +79,45 @@ function one(service, stored, { draw, load }) {
 		title: `${service}/${key}`,
 		every: 3000,
 		async load() {
-			const [{ entries, version }, [lock], queue] = await Promise.all([
+			const [{ entries, version, next_page_token: hasMore }, [lock], queue] = await Promise.all([
 				api.state(service, stored),
 				locks(which),
 				api.query(`SELECT id, created_at, (SELECT target FROM sys_invocation v WHERE v.id = i.id) AS target FROM sys_inbox i WHERE ${which} ORDER BY sequence_number LIMIT 50`)
 			]);
-			const now = {},
-				readOnly = []; // Values that are not JSON, or that JavaScript would round, are read-only.
-			for (const { name, text: its } of entries) {
+			const now = { __proto__: null },
+				readOnly = []; // Values that are not JSON, or that JavaScript would round, are edited one by one, as text.
+			for (const entry of entries) {
+				const { name, text: its } = entry;
 				try {
 					if (its === null || /\d{16}/.test(its)) throw new SyntaxError();
 					now[name] = JSON.parse(its);
 				} catch {
-					readOnly.push([name, its ?? "bytes"]);
+					readOnly.push(entry);
 				}
 			}
-			return { now, readOnly, version, lock, queue };
+			return { now, readOnly, entries, hasMore, version, lock, queue };
 		},
-		view({ now, readOnly, version, lock, queue }) {
+		view({ now, readOnly, entries, hasMore, version, lock, queue }) {
+			const object = { service, stored, title: `${service}/${key}`, entries, hasMore, version, lock };
+			const expiring = entries.filter(entry => entry.expires_at);
 			let next, wrong;
 			try {
 				next = text === null ? now : JSON.parse(text);
 				if (typeof next !== "object" || !next || Array.isArray(next)) wrong = "The state must be a JSON object that maps names to values.";
+				else if (text !== null && api.quoteBigIntegers(text) !== text) wrong = "This editor would round a number of 16 or more digits. Use Set a value.";
+				else Object.setPrototypeOf(next, null);
 			} catch (error) {
 				wrong = error.message;
 			}
 			const names = wrong ? [] : [...new Set([...Object.keys(now), ...Object.keys(next)])].filter(name => !same(now[name], next[name]));
 			const moved = text !== null && !same(base, now);
 			return [
-				head([quiet(`${service}/`), key, scope && quiet(` in ${scope}`)]),
+				head(
+					[quiet(`${service}/`), key, scope && quiet(` in ${scope}`)],
+					h("span.grow"),
+					actionButton("administer", "Set a value…", () => editText(object).then(load)),
+					entries.length > 0 && actionButton("administer", "Clear all…", () => clearAll(object).then(load))
+				),
 				h(
 					"div.pair.objects",
 					part(
@@ -113,6 +125,7 @@ function one(service, stored, { draw, load }) {
 						h("textarea.code", {
 							spellcheck: "false",
 							label: "State as JSON",
+							readonly: !may("administer"),
 							rows: Math.min(24, Math.max(6, JSON.stringify(now, null, 2).split("\n").length + 1)),
 							value: text ?? JSON.stringify(now, null, 2),
 							oninput: event => {
@@ -121,12 +134,21 @@ function one(service, stored, { draw, load }) {
 								draw();
 							}
 						}),
+						hasMore && warning(`Only the first ${number(entries.length)} values are shown.`),
 						readOnly.length > 0 &&
-							h(
-								"details",
-								{ key: "readOnly" },
-								h("summary.quiet", richText(`${count(readOnly.length, "value")} can only be edited with \`holdfast state\``)),
-								facts(readOnly.map(([name, its]) => [name, h("code.detail", its)]))
+							grid(
+								["Other values", "", "#"],
+								readOnly.map(entry => [
+									entry.name,
+									h("b", entry.name),
+									entry.text === null ? quiet("bytes") : h("code.detail", { title: entry.text }, entry.text),
+									actionButton("administer", "Edit…", () => editText(object, entry).then(load))
+								])
+							),
+						expiring.length > 0 &&
+							grid(
+								["Expiring values", "#Expires"],
+								expiring.map(entry => [entry.name, h("b", entry.name), until(entry.expires_at)])
 							),
 						wrong && h("p.note.bad", { role: "alert" }, icon("warning"), wrong),
 						moved && h("p.note", icon("warning"), "A handler has changed the state since you started editing. Discard your changes and start again."),
@@ -145,15 +167,14 @@ function one(service, stored, { draw, load }) {
 									"button",
 									{
 										class: "primary",
-										...needs("administer"),
 										...(wrong || moved || !names.length ? { disabled: true } : {}),
-										onclick: () => save(next, names, lock)
+										onclick: () => save({ ...object, version: seen }, next, names)
 									},
 									names.length ? `Change ${count(names.length, "value")}…` : "No change"
 								),
 								h("button", { class: "plainly", onclick: () => ((text = null), draw()) }, "Discard")
 							),
-						text === null && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save.")
+						text === null && may("administer") && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save.")
 					),
 					part(
 						"Lock",
@@ -171,31 +192,10 @@ function one(service, stored, { draw, load }) {
 		}
 	};
 
-	async function save(next, names, lock) {
-		const confirmed = await dialog({
-			title: `Change ${service}/${key}?`,
-			confirm: `Change ${names.join(", ")}`,
-			body: () =>
-				h(
-					"div",
-					h("p", "The change takes effect immediately."),
-					lock && h("p.note", icon("warning"), `${lock.target} is running. It continues with the state that it started with, and its later writes override this change.`)
-				)
-		});
-		if (!confirmed) return;
+	async function save(object, next, names) {
 		const set = Object.fromEntries(names.filter(name => name in next).map(name => [name, JSON.stringify(next[name])]));
-		await api
-			.editState(
-				service,
-				stored,
-				set,
-				names.filter(name => !(name in next)),
-				seen
-			)
-			.then(
-				() => ((text = null), toast("Changed")),
-				error => toast(error.message)
-			);
+		const cleared = names.filter(name => !(name in next));
+		if (await changeValues(object, set, cleared)) text = null;
 		load();
 	}
 }

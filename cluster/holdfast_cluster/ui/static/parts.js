@@ -1,7 +1,7 @@
 // Components that all pages share.
-import { h, patch } from "./dom.js";
-import { act, pageUrl } from "./api.js";
-import { count, duration, moment, since } from "./format.js";
+import { h } from "./dom.js";
+import { pageUrl } from "./api.js";
+import { duration, moment, since } from "./format.js";
 
 // Icons of 16 x 16 with a stroke of 1.5. Each state has its own shape, so that colour is never the only cue.
 const SHAPES = {
@@ -25,6 +25,10 @@ const SHAPES = {
 	services: "M3 3h4v4H3zM9 3h4v4H9zM3 9h4v4H3zM9 9h4v4H9z",
 	objects: "M8 2.5l5.5 3v5L8 13.5l-5.5-3v-5zM2.5 5.5L8 8.5l5.5-3M8 8.5v5",
 	cluster: "M8 2.5v4M8 6.5l-4.5 4M8 6.5l4.5 4M8 2.5h.01M3.5 12h.01M12.5 12h.01",
+	deployments: "M2.5 3h11v4h-11zM2.5 9h11v4h-11zM5 5h.01M5 11h.01",
+	limits: "M2.5 12a5.5 5.5 0 1 1 11 0M8 11.5l2.5-4",
+	sources: "M2 8h7M6.5 5L9.5 8l-3 3M10 3h3.5v10H10",
+	backup: "M2.5 3h11v3h-11zM3.5 6v7h9V6M6.5 8.5h3",
 	sql: "M3 4.5L6.5 8 3 11.5M8 12h5",
 	search: "M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3L13.5 13.5"
 };
@@ -32,6 +36,7 @@ const SHAPES = {
 export const icon = (name, extra = "") => h("svg", { class: `icon ${extra}`, viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: SHAPES[name] }));
 
 export const STATES = ["paused", "backing-off", "failed", "running", "ready", "pending", "suspended", "scheduled", "succeeded", "completed"];
+export const UNFINISHED_FILTER = "status=running,ready,pending,suspended,backing-off,paused,scheduled";
 export const stateOf = row => (row.completion_result === "failure" ? "failed" : row.status);
 const look = name => (name === "succeeded" ? "completed" : name);
 export const state = (name, word = name.replace("-", " ")) => h("span", { class: `state ${look(name)}` }, icon(look(name)), word && h("span", word));
@@ -138,99 +143,10 @@ export function toast(text) {
 	const box = document.getElementById("toast");
 	box.textContent = text;
 	clearTimeout(box.timer);
-	box.timer = setTimeout(() => (box.textContent = ""), 3500);
+	box.timer = setTimeout(() => (box.textContent = ""), 3500 + 30 * text.length);
 }
-
-/** Shows a modal dialog and resolves to true if it is confirmed. `body(redraw)` is rendered again on each `redraw`. */
-export function dialog({ title, body, confirm, danger, ready = () => true }) {
-	return new Promise(resolve => {
-		let box;
-		const redraw = () => patch(box, draw());
-		const draw = () =>
-			h(
-				"dialog",
-				{ label: title, class: "dialog" },
-				h(
-					"form",
-					{ method: "dialog" },
-					h("h2", title),
-					body(redraw),
-					h(
-						"footer",
-						h("button", { type: "submit", value: "no", formnovalidate: true }, confirm ? "Not now" : "Close"),
-						confirm && h("button", { type: "submit", value: "yes", class: danger ? "danger" : "primary", disabled: !ready() }, confirm)
-					)
-				)
-			);
-		box = draw();
-		box.onclose = () => {
-			box.remove();
-			resolve(box.returnValue === "yes");
-		};
-		document.body.append(box);
-		box.showModal();
-	});
-}
-
-// The actions on invocations: [label, states that allow it, explanation].
-export const ACTIONS = {
-	resume: ["Resume", ["paused", "backing-off"], "The next attempt starts now. Finished steps do not run again."],
-	pause: ["Pause", ["running", "ready", "backing-off", "suspended"], "The invocation is paused until it is resumed. A running handler pauses at its next wait."],
-	"restart-as-new": ["Restart", ["completed", "failed"], "Starts a new invocation with the same input. All steps run again."],
-	purge: ["Purge", ["completed", "failed"], "Removes the journal and the result before their retention expires."],
-	cancel: [
-		"Cancel",
-		["running", "ready", "backing-off", "suspended", "pending", "scheduled", "paused"],
-		"The handler is notified and may clean up. Its callees are cancelled first."
-	],
-	kill: ["Kill", ["running", "ready", "backing-off", "suspended", "pending", "scheduled", "paused"], "Ends the invocation immediately: no code runs to clean up. Its callees are killed too."]
-};
 
 /** The permissions of the current token. A node without tokens allows everything. */
 export const permits = {};
 /** Returns whether the token has `permission`: call, read, operate or administer. */
 export const may = permission => !permits.known || !!permits[permission];
-const NEEDS = { operate: "operator", administer: "admin", call: "ingress or operator" };
-/** Returns the properties that disable a button if the token lacks `permission`. */
-export const needs = permission => (permits.known && !permits[permission] ? { disabled: true, title: `Requires the role ${NEEDS[permission]}` } : {});
-
-/** Pausing or resuming one invocation is reversible and needs no confirmation. The labels of other actions end in "…". */
-const needsConfirmation = (verb, n) => n > 1 || !["resume", "pause"].includes(verb);
-export const actionLabel = (verb, n, word = ACTIONS[verb][0]) => word + (needsConfirmation(verb, n) ? "…" : "");
-
-/** Previews an action on `rows`, asks for confirmation, and performs it. Resolves to the node's response, or null. */
-export async function perform(verb, rows) {
-	const [word, states, meaning] = ACTIONS[verb];
-	const fit = rows.filter(row => states.includes(stateOf(row)));
-	const groups = Map.groupBy(fit, row => `${row.target_service_name}/${row.target_handler_name}`);
-	if (permits.known && !permits.operate) return void toast("Your token does not allow that");
-	const confirmed =
-		!needsConfirmation(verb, rows.length) ||
-		(await dialog({
-			title: `${word} ${rows.length === 1 ? rows[0].target : count(fit.length, "invocation")}${rows.length === 1 ? "?" : ""}`,
-			confirm: fit.length ? (fit.length === 1 ? word : `${word} ${count(fit.length, "invocation")}`) : null,
-			danger: verb === "kill" || verb === "purge" || verb === "cancel",
-			body: () =>
-				h(
-					"div",
-					h("p", meaning),
-					rows.length > 1 &&
-						h(
-							"ul.preview",
-							[...groups].map(([name, all]) => h("li", h("span", name), h("b", String(all.length))))
-						),
-					fit.length < rows.length &&
-						h("p.note", icon("warning"), `${count(rows.length - fit.length, "is", "are")} left out: ${rows.length - fit.length === 1 ? "its" : "their"} state does not allow it.`),
-					fit.length > 0 && h("p.quiet", richText(`Equivalent command: \`holdfast invocations ${verb.replace("-as-new", "")} ${fit.length === 1 ? fit[0].id : "ID…"}\``))
-				)
-		}));
-	if (!confirmed) return null;
-	const answer = await act(
-		verb,
-		fit.map(row => row.id)
-	).catch(error => toast(`Nothing was changed: ${error.message}`));
-	if (!answer) return null;
-	const { succeeded, failed } = answer;
-	toast(failed.length ? `${succeeded.length} done, ${failed.length} refused: ${failed[0].error}` : `${word}: done`);
-	return answer;
-}

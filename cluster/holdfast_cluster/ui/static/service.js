@@ -2,12 +2,32 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { duration, pretty } from "./format.js";
-import { copy, facts, head, icon, link, needs, quiet, toast, toInvocation } from "./parts.js";
-import { TYPES, endpointStatus } from "./services.js";
+import { endpointStatus } from "./deployments.js";
+import { InputError, namedValues } from "./forms.js";
+import { copy, head, icon, link, may, quiet, toast, toInvocation, toObject } from "./parts.js";
+import { settingsSection } from "./service-settings.js";
+import { TYPES } from "./services.js";
 
-const HIDDEN = /^(name|ty|documentation|metadata|info)$|_schema$|_description$/;
+/** Parses the headers of a call. Throws InputError for one that the browser would drop, or that the node would replace. */
+function headersOf({ headers, idempotencyKey }) {
+	const named = { ...namedValues("Headers", headers), ...(idempotencyKey && { "idempotency-key": idempotencyKey }) };
+	const pairs = Object.entries(named).map(([name, value]) => [name.toLowerCase(), value]);
+	for (const [name, value] of pairs) {
+		const isPlain = /^[\w-]+$/.test(name) && /^[ -~]*$/.test(value);
+		if (!isPlain) throw new InputError(`The header ${name} must consist of ASCII characters.`);
+		if (name === "authorization" || !new Request(".", { headers: [[name, value]] }).headers.has(name)) throw new InputError(`A browser can't set the header ${name}.`);
+	}
+	return Object.fromEntries(pairs);
+}
 
-export default function service({ parts: [name, wanted], draw }) {
+function download(name, text) {
+	const href = URL.createObjectURL(new Blob([text], { type: "application/json" }));
+	h("a", { href, download: name }).click();
+	URL.revokeObjectURL(href);
+}
+
+export default function service({ parts: [name, wanted], draw, load }) {
+	const options = { idempotencyKey: "", headers: "", delay: "" };
 	let key = "",
 		raw = false,
 		text = "",
@@ -20,18 +40,17 @@ export default function service({ parts: [name, wanted], draw }) {
 	return {
 		title: name,
 		async load() {
-			const [one, deployments, node] = await Promise.all([api.service(name), api.deployments(), api.version()]);
+			const [one, settings, deployments, node] = await Promise.all([api.service(name), api.settings(name), api.deployments(), api.version()]);
 			ingress = node.ingress_endpoint;
-			return { ...one, deployment: deployments.find(dp => dp.id === one.deployment_id) };
+			return { ...one, settings, deployment: deployments.find(dp => dp.id === one.deployment_id) };
 		},
-		view({ ty, documentation, handlers, deployment, revision }) {
+		view({ ty, documentation, handlers, deployment, revision, settings }) {
 			const handler = handlers.find(one => one.name === wanted) ?? handlers[0],
 				schema = handler.input_json_schema;
 			if (!made) [made, value] = [true, schema ? blank(schema, schema) : undefined];
-			const { retry_policy: retries, ...rest } = handler;
-			const force = Object.entries({ ...rest, ...Object.fromEntries(Object.entries(retries ?? {}).map(([term, set]) => [`retry ${term}`, set])) });
+			const saveOpenApi = () => api.openApi(name).then(document => download(`${name}.json`, document), error => toast(error.message));
 			return [
-				head(name, quiet(TYPES[ty]), h("span.grow"), deployment && endpointStatus(deployment), quiet(`revision ${revision} on ${deployment?.address}`)),
+				head(name, quiet(TYPES[ty]), h("span.grow"), deployment && endpointStatus(deployment), quiet(`revision ${revision} on ${deployment?.address}`), h("button", { onclick: saveOpenApi }, "OpenAPI")),
 				documentation && h("p.lead", documentation),
 				h(
 					"div.split",
@@ -49,22 +68,17 @@ export default function service({ parts: [name, wanted], draw }) {
 					),
 					h(
 						"div",
-						h("h2", `Try ${handler.name}`),
-						form(ty !== "Service", handler, schema),
+						h("h2", may("call") ? `Try ${handler.name}` : handler.name),
+						may("call") && form(ty !== "Service", handler, schema),
 						result &&
 							h(
 								"section",
 								{ class: result.bad ? "answer bad" : "answer", role: "status" },
-								h("h2", result.bad ? "Failure" : "Result", quiet(` after ${duration(result.took)}`)),
+								h("h2", result.bad ? "Failure" : result.sent ? "Sent" : "Result", quiet(` after ${duration(result.took)}`)),
 								h("pre", result.text),
 								result.id && h("p", toInvocation(result.id, "View invocation"))
 							),
-						h(
-							"details.journal",
-							{ key: "settings" },
-							h("summary", h("h2", "Effective settings")),
-							facts(force.filter(([term, set]) => !HIDDEN.test(term) && set != null && set !== "").map(([term, set]) => [term.replaceAll("_", " "), String(set)]))
-						)
+						settingsSection(name, handler.name, settings, load)
 					)
 				)
 			];
@@ -76,6 +90,7 @@ export default function service({ parts: [name, wanted], draw }) {
 		const body = schema ? (raw ? text : JSON.stringify(value)) : null;
 		const send = async event => {
 			event.preventDefault();
+			const sent = event.submitter?.value === "send";
 			if (raw) {
 				try {
 					value = JSON.parse(text);
@@ -88,10 +103,13 @@ export default function service({ parts: [name, wanted], draw }) {
 			busy = true;
 			draw();
 			try {
-				const { id, text: output } = await api.call(path, schema ? (raw ? text : JSON.stringify(value ?? null)) : undefined);
-				result = { id, text: pretty(output) || "(empty)", took: performance.now() - startedAt };
+				const delay = options.delay.trim();
+				if (delay && !sent) throw new InputError("A delay applies only to Send, which does not wait for the result.");
+				const route = sent ? `${path}/send${delay && `?delay=${encodeURIComponent(delay)}`}` : path;
+				const answer = await api.call(route, schema ? (raw ? text : JSON.stringify(value ?? null)) : undefined, headersOf(options));
+				result = { sent, id: answer.id ?? answer.document?.invocationId, text: pretty(answer.text) || "(empty)", took: performance.now() - startedAt };
 			} catch (error) {
-				result = { bad: true, text: error.message, took: performance.now() - startedAt };
+				result = { bad: true, id: error.id, text: error.message, took: performance.now() - startedAt };
 			}
 			busy = false;
 			draw();
@@ -106,8 +124,20 @@ export default function service({ parts: [name, wanted], draw }) {
 					: field("", schema, schema, value, to => ((value = to), draw()), true)),
 			!schema && h("p.quiet", "This handler takes no input."),
 			h(
+				"details.journal",
+				{ key: "options" },
+				h("summary.quiet", "Options"),
+				h(
+					"div.fields",
+					option("idempotencyKey", "Idempotency key", "input"),
+					option("delay", "Delay", "input", "for Send, such as 2h 30m"),
+					option("headers", "Headers", "textarea", "NAME=VALUE, one per line")
+				)
+			),
+			h(
 				"footer",
-				h("button.primary", { type: "submit", disabled: busy, ...needs("call") }, busy ? "Calling…" : "Call"),
+				h("button.primary", { type: "submit", disabled: busy }, busy ? "Calling…" : "Call"),
+				h("button", { type: "submit", value: "send", disabled: busy, title: "Start it without waiting for the result" }, "Send"),
 				schema &&
 					h(
 						"button",
@@ -129,9 +159,15 @@ export default function service({ parts: [name, wanted], draw }) {
 						raw ? "As a form" : "As JSON"
 					),
 				h("span.grow"),
+				keyed && key && link(toObject(name, key), { class: "quiet" }, "State of this key"),
 				copy(`curl ${ingress}${path}${body === null ? "" : ` --json '${body.replaceAll("'", "'\\''")}'`}`, "Copy as curl")
 			)
 		);
+	}
+
+	function option(which, label, tag, hint) {
+		const control = h(tag, { spellcheck: "false", value: options[which], oninput: event => ((options[which] = event.target.value), draw()) });
+		return h("label.field", h("span", label, hint && h("small", ` ${hint}`)), control);
 	}
 
 	function resolve(schema, root) {

@@ -17,7 +17,7 @@ from typing import assert_never
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle, retention
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.objects import lists, locks
+from holdfast_partition_processor.machine.objects import lists, locks, state_expiry
 from holdfast_partition_processor.machine.objects.state_version import state_version
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -58,6 +58,7 @@ def apply_edit_state(context: ApplyContext, command: c.EditState) -> None:
             return
     group = t.object_group(command.service, command.key)
     locks.interrupt(context, group)
+    rows = [(name, state_expiry.edited_row(context, group, name, value)) for name, value in command.set]
     if command.replace:
         context.storage.delete_group(t.STATE, group)
         if not command.set:  # An editor that sends back all values knows nothing of the lists, so they remain.
@@ -66,8 +67,8 @@ def apply_edit_state(context: ApplyContext, command: c.EditState) -> None:
         context.storage.delete(t.STATE, group, name)
     for name in command.clear_lists:
         lists.trim(context.storage, group, name, keep=0)
-    for name, value in command.set:
-        context.storage.put(t.STATE, group, name, value)
+    for name, row in rows:
+        context.storage.put(t.STATE, group, name, row)
     context.reply(command.request, Outcome.DONE)
 
 

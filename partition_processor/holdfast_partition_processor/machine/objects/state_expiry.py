@@ -26,6 +26,12 @@ def store_with_ttl(context: ApplyContext, group: bytes, name: bytes, value: byte
     context.set_timer(until_ms, timer)
 
 
+def edited_row(context: ApplyContext, group: bytes, name: bytes, value: bytes) -> bytes | Expiring:
+    """Return the row for a value that an operator sets. From format 3 on it has the old value's expiry and timer."""
+    before = context.storage.get(t.STATE, group, name)
+    return Expiring(value, before.until_ms) if isinstance(before, Expiring) and context.format >= 3 else value
+
+
 def remove_expired(context: ApplyContext, due_ms: int, timer: bytes) -> None:
     """Delete the value whose timer has fired, unless it has been replaced or cleared since."""
     key = context.storage.get(t.EXPIRING, b"", timer)

@@ -1,13 +1,11 @@
-"""Parses and formats the settings of `holdfast services configure`, using the names of the node's configuration."""
+"""Parses and formats the settings of services for the command line and REST, with the names of the node's settings."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from holdfast_cluster.admin.documents import enum_name
-from holdfast_cluster.cli.common.durations import duration_ms
-from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_proto.quantity import BadQuantity, format_duration
 from holdfast_proto.text import strip_input
 
@@ -23,8 +21,12 @@ _UNLIMITED_ATTEMPTS = 1_000_000_000
 """The largest allowed value, which SDKs send to mean "unlimited"."""
 
 
-def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
-    """Parse NAME=VALUE arguments. Return the options to set and the names of the fields to reset."""
+class BadSetting(ValueError):
+    """A setting has an unknown name or an invalid value."""
+
+
+def parse(settings: Iterable[str], duration_ms: Callable[[str], int]) -> tuple[endpoint_pb2.Options, list[str]]:
+    """Parse NAME=VALUE texts. Return the options to set and the names of the fields to reset. Raises BadSetting."""
     from holdfast_proto import endpoint_pb2
 
     fields = {_name(field): field for field in endpoint_pb2.Options.DESCRIPTOR.fields}
@@ -34,18 +36,18 @@ def parse(settings: Iterable[str]) -> tuple[endpoint_pb2.Options, list[str]]:
         name = name.lower().replace("-", "_")
         field = fields.get(name)
         if not equals or field is None:
-            raise CommandFailed(f"{text!r} is not NAME=VALUE with one of the names {', '.join(fields)}", USAGE)
+            raise BadSetting(f"{text!r} is not NAME=VALUE with one of the names {', '.join(fields)}")
         if not value:
             reset.append(field.name)
         elif field.is_repeated:
             getattr(given, field.name).extend(map(strip_input, value.split(",")))
         else:
             try:
-                setattr(given, field.name, _parse_value(field, value))
+                setattr(given, field.name, _parse_value(field, value, duration_ms))
             except BadQuantity as error:
-                raise CommandFailed(f"{name}: {error}", USAGE) from error
+                raise BadSetting(f"{name}: {error}") from error
             except (KeyError, ValueError) as error:
-                raise CommandFailed(f"{name}: {value!r} is not {_allowed(field)}", USAGE) from error
+                raise BadSetting(f"{name}: {value!r} is not {_allowed(field)}") from error
     return given, reset
 
 
@@ -102,7 +104,7 @@ def _format_value(field: FieldDescriptor, value: Any) -> str:
     return format_duration(value) if field.name.endswith("_ms") and isinstance(value, int) else str(value).lower()
 
 
-def _parse_value(field: FieldDescriptor, text: str) -> int | float | bool:
+def _parse_value(field: FieldDescriptor, text: str, duration_ms: Callable[[str], int]) -> int | float | bool:
     """Parse the value of a field. Raise `BadQuantity`, `KeyError` or `ValueError` if it is invalid."""
     if field.name.endswith("_ms"):
         return duration_ms(text)

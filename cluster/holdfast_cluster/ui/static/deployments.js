@@ -1,0 +1,116 @@
+// The deployments page: the endpoints that nodes dial, and the versions of workers with their connected processes.
+import { h } from "./dom.js";
+import * as api from "./api.js";
+import { moveDeployment, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
+import { count, number } from "./format.js";
+import { actionButton, warning } from "./forms.js";
+import { ago, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
+
+const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
+export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
+	const [shape, word] = SHAPES[state];
+	return h("span", { class: `state ${shape}`, title: failure || null }, icon(shape), h("span", word, state === "down" && since_ms > 0 && [" for ", ago(since_ms)]));
+}
+
+const isLatest = deployment => deployment.services.some(one => one.latest);
+
+export default function deployments({ load }) {
+	const button = (label, action, props) => actionButton("operate", label, () => action().then(load), props);
+
+	return {
+		title: "Deployments",
+		every: 3000,
+		polls: true,
+		async load() {
+			const [all, workers, unfinished] = await Promise.all([api.deployments(), api.unlessForbidden(api.workers()), api.unfinishedCounts()]);
+			const pinned = id => unfinished.reduce((sum, row) => sum + (row.deployment === id ? row.n : 0), 0);
+			return { all: all.map(one => ({ ...one, pinned: pinned(one.id) })).reverse(), workers, unfinished };
+		},
+		view({ all, workers, unfinished }) {
+			const versionOf = deployment => workers?.versions.find(one => one.deployment.id === deployment.id);
+			const [versions, endpoints] = [all.filter(versionOf), all.filter(one => !versionOf(one))];
+			return [
+				head(
+					"Deployments",
+					quiet(number(all.length)),
+					h("span.grow"),
+					all.some(one => !one.pinned && !isLatest(one)) && button("Remove unused…", removeDrainedDeployments),
+					versions.length > 0 && button("Roll back…", () => rollBackWorkers()),
+					button("Register…", registerDeployment, { class: "primary" })
+				),
+				incomplete(unfinished),
+				!all.length && empty("No deployment is registered", "Start a process with handlers and register its address, or start a worker."),
+				endpoints.length > 0 && part("Endpoints", h("ul.deployments", endpoints.map(endpoint))),
+				versions.length > 0 &&
+					part(
+						"Workers",
+						workers.silent_nodes.length > 0 && warning(`Workers may be missing, because these nodes did not respond: ${workers.silent_nodes.join(", ")}`),
+						h("ul.deployments.wide", versions.map(one => version(one, versionOf(one))))
+					)
+			];
+		}
+	};
+
+	function endpoint(deployment) {
+		const { address, endpoint: { state: reachability, failure } } = deployment;
+		return card(
+			deployment,
+			reachability === "down",
+			[endpointStatus(deployment), h("b", address)],
+			failure && h("p.bad", failure),
+			h("footer.actions", button("Move…", () => moveDeployment(deployment)), button("Remove…", () => removeDeployment(deployment, address)))
+		);
+	}
+
+	function version(deployment, { version: name, workers }) {
+		const isNeeded = deployment.pinned > 0 || isLatest(deployment);
+		const status = workers.length ? state("completed", count(workers.length, "worker")) : state(isNeeded ? "failed" : "pending", "no worker");
+		return card(
+			deployment,
+			!workers.length,
+			[status, h("b", name)],
+			!workers.length && isNeeded && h("p.bad", "No worker of this version is connected, so its invocations wait."),
+			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Connected for", "Nodes"], workers.map(workerRow)),
+			h(
+				"footer.actions",
+				deployment.services.some(one => !one.latest) && button("Make latest…", () => rollBackWorkers(name)),
+				button("Remove…", () => removeDeployment(deployment, `version ${name}`))
+			)
+		);
+	}
+}
+
+const workerRow = ({ name, stalled, draining, sdk, attempts, connected_at_ms, nodes, relayed_nodes }) => [
+	name,
+	h("code", name),
+	stalled ? state("failed", "stalled") : draining ? state("paused", "draining") : "connected",
+	sdk,
+	number(attempts),
+	ago(connected_at_ms),
+	nodes.map(node => (relayed_nodes.includes(node) ? `${node} (relayed)` : node)).join(", ")
+];
+
+function card(deployment, isDown, title, ...more) {
+	const { id, pinned, metadata, services, created_at } = deployment;
+	const isNeeded = pinned > 0 || isLatest(deployment);
+	return h(
+		"li",
+		{ key: id, class: isDown && isNeeded ? "down" : null },
+		h("header", title, h("code.quiet", id)),
+		Object.keys(metadata).length > 0 && h("p", Object.entries(metadata).map(([name, value]) => h("span.tag", `${name} ${value}`))),
+		h(
+			"p",
+			services.map((one, n) => [
+				n > 0 && ", ",
+				one.latest ? link(`services/${url(one.name)}`, {}, one.name) : quiet(`${one.name} (revision ${one.revision}, superseded)`)
+			])
+		),
+		h(
+			"p",
+			pinned ? link(`invocations?deployment=${id}&${UNFINISHED_FILTER}`, {}, `${count(pinned, "invocation")} to finish`) : "No unfinished invocations",
+			quiet(", registered ", ago(created_at), " ago. "),
+			!isNeeded && "It can be removed."
+		),
+		more
+	);
+}

@@ -1,0 +1,36 @@
+"""An app for the tests of operators' actions. SERVICE is its name, and it knows a rate only if FIXED is set."""
+
+from __future__ import annotations
+
+import os
+
+from holdfast import Context, RetryPolicy, Service, TerminalError, serve
+
+payments = Service(os.environ["SERVICE"])
+
+
+def convert(currency: str) -> float:
+    if "FIXED" not in os.environ:
+        raise ValueError(f"no rate for {currency}")
+    return 1.05
+
+
+def print_receipt(customer: str) -> str:
+    if "FIXED" not in os.environ:
+        raise TerminalError(f"no receipt for {customer}")
+    return "printed"
+
+
+@payments.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="pause")
+async def pay(ctx: Context, currency: str) -> float:
+    return await ctx.run(convert, currency)
+
+
+@payments.handler
+async def close(ctx: Context, customer: str) -> str:
+    await ctx.run(lambda: None, name="book")
+    return await ctx.run(print_receipt, customer)
+
+
+if __name__ == "__main__":
+    serve([payments])

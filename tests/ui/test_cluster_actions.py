@@ -1,0 +1,73 @@
+"""An operator changes the cluster, and checks its sources and its backup, in the browser."""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from examples.demo.processes import Process
+from holdfast import outbox
+from tests.ui.conftest import open_dialog, open_page, press, wait_for_text
+
+pytestmark = pytest.mark.slow
+
+
+def partition_row(page, number):
+    return page.get_by_label("Partitions").locator(f"tr[data-key='{number}']")
+
+
+def test_the_cluster_is_paused_and_resumed(node, page):
+    open_page(page, node, "cluster")
+    try:
+        press(open_dialog(page, "Pause…"), "Pause")
+        wait_for_text(page, "The cluster is paused")
+        press(open_dialog(page, "Resume…"), "Resume")
+        wait_for_text(page, "Resumed 3 partitions")
+    finally:
+        node.done("cluster", "resume")
+
+
+def test_a_partition_is_verified_saved_and_trimmed(node, page):
+    open_page(page, node, "cluster")
+    for task, result in ("verify", "hash"), ("snapshot", "through entry"), ("trim", "removed"):
+        dialog = open_dialog(partition_row(page, 1), "Maintain…", task=task)
+        press(dialog, task.capitalize())
+        wait_for_text(dialog.get_by_label("Result"), result)
+        press(dialog, "Close")
+
+
+def test_the_backup_is_shown_and_flushed(node, page):
+    open_page(page, node, "backup")
+    dialog = open_dialog(page, "Back up now…")
+    press(dialog, "Back up")
+    wait_for_text(dialog, "Everything acknowledged so far is in file://")
+    press(dialog, "Close")
+    wait_for_text(page, "Restorable")
+    assert page.locator("tbody tr").count() == 3
+
+
+@pytest.mark.slow(25)
+def test_a_source_shows_its_lag_and_is_forgotten_after_its_process_died(node, page, tmp_path):
+    path = tmp_path / "<img src=x onerror=hacked=1>'\"&.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(outbox.schema("sqlite"))
+        for _ in range(4):
+            database.execute("INSERT INTO holdfast_outbox (service, handler) VALUES ('unregistered', 'run')")
+        database.commit()
+    command = [str(Path(sys.executable).with_name("holdfast")), "outbox", str(path), "--address", node.address]
+    reader = Process("outbox", command, tmp_path / "outbox.log")
+    reader.start()
+    try:
+        open_page(page, node, "sources")
+        row = page.locator("tr", has_text="onerror")
+        row.locator("td.n").get_by_text("4", exact=True).wait_for()
+        wait_for_text(row, "wait until it is registered")
+        assert not row.get_by_role("button").count()
+    finally:
+        reader.kill()
+    press(open_dialog(row, "Forget…"), "Forget")
+    wait_for_text(page, "There are no sources")

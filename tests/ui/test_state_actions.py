@@ -1,0 +1,55 @@
+"""An operator edits state in the browser, on three nodes."""
+
+from __future__ import annotations
+
+import json
+from urllib.parse import quote, urlencode
+from urllib.request import urlopen
+
+import pytest
+
+from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_status, wait_for_text
+from tests.ui.hostile import HOSTILE_NAMES, hostile
+
+pytestmark = pytest.mark.slow
+
+
+def entries_of(node, key):
+    address = f"http://127.0.0.1:{node.admin}/services/stock/state?{urlencode({'key': key})}"
+    with urlopen(address, timeout=60) as response:
+        return {entry.pop("name"): entry for entry in json.load(response)["entries"]}
+
+
+def test_an_edit_preserves_the_expiry_and_state_is_set_and_cleared(node, page):
+    key = hostile("shelf")
+    wait_for_status(node, send(node, f"stock/{key}/offer", "SPRING"), "completed")
+    expires_at = entries_of(node, key)["code"]["expires_at"]
+    open_page(page, node, f"objects/stock/{quote(key, safe='')}")
+    page.locator("tr", has_text="code").locator(f"time[datetime='{expires_at}']").wait_for()
+
+    editor = page.get_by_label("State as JSON")
+    editor.fill(json.dumps({"code": 2**62 + 1}))
+    wait_for_text(page, "would round")
+    edited = {"code": "SUMMER", **dict.fromkeys(HOSTILE_NAMES, "x")}
+    editor.fill(json.dumps(edited))
+    dialog = open_dialog(page, f"Change {len(edited)} values…")
+    wait_for_text(dialog, "still expires")
+    press(dialog, f"Change {len(edited)} values")
+    dialog.wait_for(state="detached")
+    stored = entries_of(node, key)
+    assert {name: json.loads(entry["text"]) for name, entry in stored.items()} == edited
+    assert stored["code"]["expires_at"] == expires_at
+
+    page.reload()
+    confirm(open_dialog(page, "Set a value…", name="serial", value=str(2**62 + 1)), "Change")
+    confirm(open_dialog(page.locator("tr", has_text="serial"), "Edit…", value=str(2**62 + 3)), "Change")
+    wait_for_text(page.locator("tr", has_text="serial"), str(2**62 + 3))
+
+    dialog = open_dialog(page, "Clear all…")
+    node.done("state", "set", "stock", key, "left", "1")
+    press(dialog, "Clear")
+    wait_for_text(dialog, "has changed since it was read")
+    page.reload()
+    press(open_dialog(page, "Clear all…"), "Clear")
+    wait_for_text(page, "Cleared")
+    assert not entries_of(node, key)

@@ -1,0 +1,67 @@
+"""An operator changes placement and membership in the browser. The test has its own cluster, because it loses nodes."""
+
+from __future__ import annotations
+
+import json
+from urllib.request import urlopen
+
+import pytest
+
+from examples.demo.cluster import serving
+from tests.cluster.real_node import RealNode
+from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text
+from tests.waiting import eventually
+
+
+@pytest.mark.slow(40)
+def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported(page, tmp_path):
+    with serving("tests.ui.shop", tmp_path, settings=("node.partitions=1", "log.public_logs=0")) as (cluster, _):
+        node = RealNode(tmp_path, cluster.nodes[0], *range(cluster.ports[0], cluster.ports[0] + 3))
+
+        def status():
+            return get(node, "cluster-health")
+
+        def wait_for_placement(number, *names):
+            def is_placed():
+                partition = status()["partitions"][number]
+                return [each["node"] for each in partition["replicas"]] == list(names) and not partition["going_on"]
+
+            eventually(is_placed, f"partition {number} is on {names}")
+
+        def node_row(name):
+            return page.locator(f".matrix tr[data-key={name}]")
+
+        open_page(page, node, "cluster")
+        row = page.get_by_label("Partitions").locator("tr[data-key='0']")
+        leader = "node-2" if status()["partitions"][0]["leader"] == "node-1" else "node-1"
+        press(open_dialog(row, "Leader…", leader=leader), "Transfer")
+        eventually(lambda: status()["partitions"][0]["leader"] == leader, "the leader has changed")
+
+        confirm(open_dialog(page, "Replication…", replication="1"), "Change")
+        wait_for_placement(0, leader)
+        row.get_by_role("button", name="Leader…").wait_for(state="detached")
+        press(open_dialog(row, "Move…", source=leader, target="node-3"), "Move")
+        wait_for_placement(0, "node-3")
+
+        press(open_dialog(node_row("node-3"), "Drain…"), "Drain")
+        eventually(lambda: not status()["nodes"][2]["keeps"], "node-3 is empty")
+        press(open_dialog(node_row("node-3"), "Add…"), "Add")
+        eventually(lambda: status()["nodes"][2]["state"] == "active", "node-3 is active")
+        dialog = open_dialog(page, "Add a node…", name="<b>")
+        press(dialog, "Add")
+        wait_for_text(dialog, "'<b>' is not a valid node name")
+        press(dialog, "Not now")
+
+        cluster.nodes[2].kill()
+        press(open_dialog(node_row("node-3"), "Remove…", force=True), "Remove")
+        wait_for_text(page, "node-3 is removed")
+
+        host = cluster.names.index(eventually(lambda: status()["partitions"][0]["leader"], "a leader"))
+        other = RealNode(tmp_path, cluster.nodes[1 - host], admin=cluster.ports[1 - host] + 2)
+        cluster.nodes[host].kill()
+        assert [each["partition"] for each in get(other, "limits")["missing"]] == [0]
+
+
+def get(node, path):
+    with urlopen(f"http://127.0.0.1:{node.admin}/{path}", timeout=60) as response:
+        return json.load(response)

@@ -23,12 +23,12 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
-from holdfast import Context, DefinitionError, RetryPolicy, Rewind, Service, TerminalError
+from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Service, TerminalError
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.pydantic_ai import durable
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from holdfast.testing import Engine, HandlerFailed
-from tests.agents.journals import step_names
+from tests.agents.journals import journal, step_names
 from tests.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -104,6 +104,15 @@ async def test_each_call_is_a_named_step_and_plain_tools_run_in_parallel(provide
     assert provider.requests[0].body["messages"][0]["content"] == "Be brief."
     assert [type(item) for item in items[:4]] == [ToolStarted, ToolStarted, ToolEnded, ToolEnded]
     assert "".join(item.text for item in items[4:]) == answer
+
+
+async def test_the_journal_shows_the_model_its_tokens_and_the_tools(provider):
+    agent = Agent(provider.calling([("one", {})]), tools=[Tool(lambda: "two words", name="one")])
+    async with started(asking(durable(agent, token_limit=Limit(name="tokens", rate="90000/m")))) as (engine, handle):
+        await handle.result()
+        _, tool, answer = [dict(entry.details) for entry in journal(engine, handle.id) if entry.details]
+    assert int(answer.pop("input_tokens")) > 0
+    assert (tool, answer) == ({"tool": "one"}, {"model": "scripted", "output_tokens": "2"})
 
 
 async def test_outside_of_a_handler_and_in_a_step_the_agent_runs_as_before(provider):

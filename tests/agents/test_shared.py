@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import holdfast
-from holdfast import Context, DefinitionError, RetryPolicy, Rewind, Service, TerminalError
+from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Service, TerminalError
 from holdfast.agents import (
     AgentItem,
     ApprovalDecided,
@@ -21,9 +21,10 @@ from holdfast.agents import (
 )
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._options import check_options
-from holdfast.agents._steps import AgentSteps, emit_text
+from holdfast.agents._steps import AgentSteps, emit_text, report_usage
 from holdfast.testing import Engine
 from tests.repository.sources import ROOT
+from tests.waiting import until
 
 
 class ProviderError(Exception):
@@ -143,6 +144,45 @@ async def test_a_tool_has_its_own_policy_and_is_announced_once():
     assert len(left) == 3
 
 
+async def test_a_tool_that_runs_at_most_once_is_not_repeated_after_a_crash():
+    calls = []
+
+    async def book():
+        calls.append("book")
+        await asyncio.Event().wait()
+
+    engine, run = serving(
+        lambda steps: steps.tool("book", "c1", {}, book, raises=[ProviderError]),
+        tool_retry=RetryPolicy(max_attempts=4),
+        tools={"book": {"at_most_once": True}},
+    )
+    async with engine:
+        handle = await engine.send(run)
+        await until(lambda: calls)
+        await engine.crash()
+        with pytest.raises(TerminalError, match="unknown"):
+            await handle.result()
+    assert calls == ["book"]
+
+
+@pytest.mark.parametrize(("used", "minutes"), [(10, 0), (1500, 4.25), (None, 0)])
+async def test_a_token_limit_is_charged_what_the_provider_reports(used, minutes):
+    async def call():
+        if used is not None:
+            report_usage("large", used, 0)
+        return b""
+
+    async def body(steps):
+        for _ in range(4):
+            await steps.model("model", call, prompt_characters=1000)
+
+    engine, run = serving(body, token_limit=Limit(name="tokens", rate="1000/m", burst=1000))
+    async with engine:
+        started = engine.now
+        await engine.call(run)
+        assert (engine.now - started).total_seconds() / 60 == pytest.approx(minutes, abs=0.5)
+
+
 async def approve(steps):
     decision = await steps.approve(ApprovalRequest("book", {"city": "Rome"}))
     return [decision.approved, decision.reason, decision.value]
@@ -225,6 +265,10 @@ def test_a_cancellation_that_a_framework_has_wrapped_is_unwrapped():
         ({"model_retry": 3}, "must be a RetryPolicy"),
         ({"approval_timeout": "soon"}, "must be a duration"),
         ({"on_approval": "ada@example.com"}, "must be a function"),
+        ({"token_limit": Limit(rate="9000/m")}, "needs a name and a rate"),
+        ({"token_limit": "tokens", "model_limit": "calls"}, "one limit"),
+        ({"approve": print, "approval_timeout": 5}, "would be ignored"),
+        ({"tools": {"book": {"at_most_once": True, "retry": RetryPolicy()}}}, "never retried"),
         ({"tools": ["book"]}, "must map the names"),
         ({"tools": {"book": {"timeuot": 1}}}, "tool 'book' has no option 'timeuot'"),
     ],

@@ -1,19 +1,17 @@
 """Classifies the errors of model providers and of agent frameworks as terminal or transient.
 
-A classified error keeps its class, so that ``except UsageLimitExceeded`` and a framework's fallbacks still match: it is
-replaced by a copy whose class also inherits from `TerminalError` or `RetryableError`.
+A terminal error keeps its class, so that ``except UsageLimitExceeded`` and a framework's fallbacks still match: it is
+replaced by a copy whose class also inherits from `TerminalError`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from holdfast import RetryableError, TerminalError
-
-E = TypeVar("E", bound=Exception)
 
 TRANSIENT_STATUSES = frozenset({408, 409, 425, 429})
 """The statuses below 500 that a later request may not get."""
@@ -24,20 +22,9 @@ CLASSES_MAX = 1_000
 
 
 def classify_provider_error(error: Exception) -> Exception:
-    """Return the exception with which a model call's step should fail.
-
-    That is a terminal copy for a request that the provider has refused, a copy with the delay if the provider has sent
-    ``Retry-After``, and otherwise ``error`` itself, which is retried.
-    """
-    if isinstance(error, TerminalError | RetryableError):
-        return error
-    if (status := _refusal_status(error)) is not None:
-        return as_terminal(error, status)
-    if (delay := _retry_after(error)) is None:
-        return error
-    retryable = _copy(error, RetryableError)
-    retryable.after_ms = RetryableError(after=delay).after_ms
-    return retryable
+    """Return a terminal copy if the provider has refused the request, and otherwise ``error``, which is retried."""
+    status = None if isinstance(error, TerminalError | RetryableError) else _refusal_status(error)
+    return error if status is None else as_terminal(error, status)
 
 
 def status_of(error: BaseException) -> int | None:
@@ -53,7 +40,7 @@ def as_terminal(error: Exception, code: int = FRAMEWORK_ERROR_CODE) -> TerminalE
     """Return a copy of the error that is also a TerminalError. Its metadata ``error`` is the name of the class."""
     if isinstance(error, TerminalError):
         return error
-    terminal = _copy(error, TerminalError)
+    terminal = _terminal_copy(error)
     message = getattr(error, "message", None)
     state = {"message": message if isinstance(message, str) else str(error), "code": code}
     vars(terminal).update(state, metadata={"error": type(error).__name__})
@@ -95,17 +82,9 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         cause = cause.__cause__
 
 
-def _retry_after(error: BaseException) -> str | None:
-    for cause in _causes(error):
-        headers = getattr(getattr(cause, "response", None), "headers", None)
-        if isinstance(headers, Mapping) and (delay := cast("Mapping[str, str]", headers).get("retry-after")):
-            return delay
-    return None
-
-
-def _copy(error: Exception, base: type[E]) -> E:
-    """Copy an error into a class that also inherits from ``base``, without calling a constructor."""
-    kind: Any = _subclass(type(error), base)
+def _terminal_copy(error: Exception) -> TerminalError:
+    """Copy an error into a class that also inherits from TerminalError, without calling a constructor."""
+    kind: Any = _terminal_class(type(error))
     if isinstance(error, ExceptionGroup):
         group = cast("ExceptionGroup[Exception]", error)
         copy = BaseExceptionGroup.__new__(kind, group.message, group.exceptions)
@@ -116,14 +95,13 @@ def _copy(error: Exception, base: type[E]) -> E:
         copy = builtin.__new__(kind)
     copy.args = error.args
     vars(copy).update(vars(error))
-    return cast("E", copy)
+    return cast("TerminalError", copy)
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _subclass(kind: type[Exception], base: type[Exception]) -> type[Exception]:
-    if issubclass(base, kind):
-        return base
-    names: dict[str, object] = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    if base is TerminalError:  # A property of `kind` would hide the instance's attribute with the same name.
-        names |= dict.fromkeys(("message", "code", "metadata"))
-    return type(kind.__name__, (kind, base), names)
+def _terminal_class(kind: type[Exception]) -> type[Exception]:
+    if issubclass(TerminalError, kind):
+        return TerminalError
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    attributes = dict.fromkeys(("message", "code", "metadata"))  # They hide properties of `kind` with these names.
+    return type(kind.__name__, (kind, TerminalError), names | attributes)

@@ -17,6 +17,8 @@ class ToolOptions(TypedDict, total=False):
     retry: RetryPolicy | None
     timeout: Duration | None
     limit: Limit | str | None
+    at_most_once: bool
+    """Whether the tool must never run twice. If its outcome is unknown after a crash, the agent's run fails."""
 
 
 class AgentOptions(TypedDict, total=False):
@@ -28,6 +30,10 @@ class AgentOptions(TypedDict, total=False):
     """The time limit for each execution of a model call."""
     model_limit: Limit | str | None
     """A limit on the concurrency or the rate of model calls."""
+    token_limit: Limit | str | None
+    """A named limit whose rate counts tokens, as in ``Limit(name="openai", rate="90000/m")``. A call reserves an
+    estimate, and settles the actual amount. It replaces ``model_limit``, and may also cap concurrency.
+    """
     tool_retry: RetryPolicy | None
     """The retry policy of tool calls. Default: the handler's policy."""
     tool_timeout: Duration | None
@@ -49,6 +55,11 @@ def check_options(options: AgentOptions) -> None:
     _check(options, AgentOptions.__annotations__, "durable")
     if options.get("approve") and (options.get("on_approval") or options.get("approval_timeout") is not None):
         raise DefinitionError("approve replaces the awakeable, so on_approval and approval_timeout would be ignored")
+    if (tokens := options.get("token_limit")) is not None:
+        if options.get("model_limit") is not None:
+            raise DefinitionError("a step has one limit: remove model_limit, and give token_limit the concurrency")
+        if isinstance(tokens, Limit) and (not tokens.name or (tokens.at_once and not tokens.rate)):
+            raise DefinitionError(f"token_limit needs a name and a rate, got {tokens!r}")
     tools: Any = options.get("tools", {})
     if not isinstance(tools, Mapping):
         raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {tools!r}")
@@ -56,6 +67,8 @@ def check_options(options: AgentOptions) -> None:
         if not (isinstance(name, str) and isinstance(each, Mapping)):
             raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {name!r}: {each!r}")
         _check(cast("Mapping[str, Any]", each), ToolOptions.__annotations__, f"tool {name!r}")
+        if cast("ToolOptions", each).get("at_most_once") and cast("ToolOptions", each).get("retry"):
+            raise DefinitionError(f"tool {name!r} has at_most_once, so it is never retried: remove its retry")
 
 
 def check_tool_names(options: AgentOptions, known: Collection[str]) -> None:
@@ -68,8 +81,9 @@ def check_tool_names(options: AgentOptions, known: Collection[str]) -> None:
 
 def tool_options(options: AgentOptions, tool: str) -> ToolOptions:
     """Return the options of a tool's steps."""
-    defaults = ToolOptions(retry=options.get("tool_retry"), timeout=options.get("tool_timeout"))
-    return defaults | options.get("tools", {}).get(tool, {})
+    own = options.get("tools", {}).get(tool, {})
+    retry = None if own.get("at_most_once") else options.get("tool_retry")
+    return ToolOptions(retry=retry, timeout=options.get("tool_timeout")) | own
 
 
 def _check(options: Mapping[str, Any], known: Collection[str], owner: str) -> None:
@@ -89,7 +103,7 @@ def _expected(name: str, value: Any) -> str:
             return "a Limit or the name of one"
         case "approval" | "approve" if not callable(value):
             return "a function"
-        case "stream" if not isinstance(value, bool):
+        case "stream" | "once" if not isinstance(value, bool):
             return "True or False"
         case "timeout":
             try:

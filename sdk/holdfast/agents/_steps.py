@@ -8,24 +8,39 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from holdfast import Context, ExceptionType, RetryPolicy, TerminalError, emit
+from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
 from holdfast.adapters import skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import classify_provider_error
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._options import AgentOptions, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
+from holdfast.context import StepOptions
 
 Call: TypeAlias = Callable[[], Awaitable[bytes]]
 Raises: TypeAlias = Sequence[type[Exception] | ExceptionType]
 
-FALLBACK_RETRY = RetryPolicy(max_attempts=3)
+FALLBACK_RETRY = RetryPolicy(max_attempts=3, max_duration="1m")
 """The default policy of a model that has a fallback, which an unlimited policy would never reach."""
+CHARACTERS_PER_TOKEN = 4
+ESTIMATED_OUTPUT_TOKENS = 500
+"""What a model call reserves for its answer under ``token_limit``, until the provider reports the actual amount."""
 
-_MESSAGE_ID: ContextVar[str | None] = ContextVar("holdfast_message_id", default=None)
-"""The `Text.message` of the running step; None if its text is not emitted."""
+
+@dataclass(slots=True)
+class _ModelCall:
+    """The state of one execution of a model's step."""
+
+    message_id: str | None  # the `Text.message` of its items; None if its text is not emitted
+    is_reported: bool = False
+    input_tokens: int = 0
+    output_tokens: int = 0
+
+
+_MODEL_CALL: ContextVar[_ModelCall | None] = ContextVar("holdfast_model_call", default=None)
 
 skip_frames("holdfast.agents")
 
@@ -42,30 +57,46 @@ class AgentSteps:
         self.options = options
         self.streams = options.get("stream", True)
         """Whether the adapter should request the model's answers as streams."""
+        self.counts_tokens = options.get("token_limit") is not None
         self._approver = options.get("approve") or approver
 
-    async def model(self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False) -> bytes:
-        """Run a model call as a step, in which it may use `emit_text`. The provider's errors are classified."""
+    async def model(
+        self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False, prompt_characters: int = 0
+    ) -> bytes:
+        """Run a model call as a step, in which it may use `emit_text` and `report_usage`.
+
+        The provider's errors are classified. ``prompt_characters`` is needed only if ``counts_tokens`` is set.
+        """
         message_id = f"{self.ctx.random.getrandbits(48):012x}" if self.streams else None
 
         async def run() -> bytes:
-            _MESSAGE_ID.set(message_id)
+            state = _ModelCall(message_id)
+            _MODEL_CALL.set(state)
             try:
-                return await call()
+                result = await call()
             except Exception as error:
                 classified = classify_provider_error(error)
                 if classified is error:
                     raise
                 raise classified from error
+            if not state.is_reported and self.counts_tokens:  # The step has made no request, as some graph nodes do.
+                settle_weight(0)
+            return result
 
+        limit = self.options.get("token_limit") or self.options.get("model_limit")
+        is_named = bool(limit.name if isinstance(limit, Limit) else limit)
+        estimate = prompt_characters // CHARACTERS_PER_TOKEN + ESTIMATED_OUTPUT_TOKENS
         return await self.ctx.step(
             name=name,
             type=bytes,
             retry=self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None),
             timeout=self.options.get("model_timeout"),
-            limit=self.options.get("model_limit"),
+            limit=limit,
+            weight=estimate if self.counts_tokens else None,
             raises=raises,
             retry_if=_always if raises else None,
+            retry_after=True,
+            pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
         )(run)
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
@@ -77,13 +108,13 @@ class AgentSteps:
         """Run one step of a tool call that may have several, without emitting items."""
 
         async def run() -> bytes:
+            set_step_details(tool=tool)
             return await call()
 
-        step = self.ctx.step(
-            name=tool, type=bytes, raises=raises, retry_if=_always if raises else None,
-            **tool_options(self.options, tool),
-        )  # fmt: skip
-        return await step(run)
+        options = StepOptions(name=tool, type=bytes, raises=raises, **tool_options(self.options, tool))
+        if not options.get("at_most_once"):
+            options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
+        return await self.ctx.step(**options)(run)
 
     @asynccontextmanager
     async def tool_items(self, tool: str, call_id: str, arguments: Any) -> AsyncGenerator[None]:
@@ -125,8 +156,25 @@ class AgentSteps:
 
 async def emit_text(text: str) -> None:
     """Emit a fragment of the answer. Do nothing outside of `AgentSteps.model`, or if the agent does not stream."""
-    if text and (message_id := _MESSAGE_ID.get()) is not None:
-        await emit(Text(text, message_id))
+    if text and (state := _MODEL_CALL.get()) is not None and state.message_id is not None:
+        await emit(Text(text, state.message_id))
+
+
+def report_usage(model: str | None, input_tokens: int | None, output_tokens: int | None) -> None:
+    """Record a response's model and tokens for the timeline and for ``token_limit``. The calls of one step add up.
+
+    Do nothing outside of `AgentSteps.model`. If the provider has reported no tokens, the estimate remains charged.
+    """
+    if (state := _MODEL_CALL.get()) is None:
+        return
+    state.is_reported = True
+    state.input_tokens += input_tokens or 0
+    state.output_tokens += output_tokens or 0
+    if total := state.input_tokens + state.output_tokens:
+        set_step_details(model=model, input_tokens=state.input_tokens, output_tokens=state.output_tokens)
+        settle_weight(total)
+    else:
+        set_step_details(model=model)
 
 
 def _always(_error: Exception) -> bool:

@@ -31,7 +31,7 @@ from pydantic_ai.durable_exec import (
     record_durable_unit,
 )
 from pydantic_ai.exceptions import ModelTimeoutError
-from pydantic_ai.messages import ToolCallPart
+from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelResponse, ToolCallPart
 from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset
 
@@ -39,7 +39,7 @@ from holdfast import InvalidValue, TerminalError
 from holdfast.agents import _values
 from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
-from holdfast.agents._steps import AgentSteps, Call
+from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, report_usage
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
 
 TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
@@ -148,7 +148,13 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if self._operation.config_role != "model":
             return await steps.other(self._name(), call, raises=TOOL_ERRORS)
         try:
-            return await steps.model(self._name(), call, raises=MODEL_ERRORS, has_fallback=self._backend.has_fallback)
+            return await steps.model(
+                self._name(),
+                call,
+                raises=MODEL_ERRORS,
+                has_fallback=self._backend.has_fallback,
+                prompt_characters=_characters(getattr(params, "messages", [])) if steps.counts_tokens else 0,
+            )
         except TimeoutError as error:  # The option `model_timeout` has expired, which a fallback should handle too.
             raise as_terminal(ModelTimeoutError(getattr(identity, "model_name", ""), str(error)), 504) from None
 
@@ -157,7 +163,10 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         operation = self._operation
         is_tool = operation.config_role == "tool"
         if not (is_tool or isinstance(operation.operation_id, CapabilityOperationId)):
-            return {"result": operation.result_codec.dump(await operation.handler(params))}
+            result = await operation.handler(params)
+            if isinstance(response := getattr(result, "response", result), ModelResponse):
+                report_usage(response.model_name, response.usage.input_tokens, response.usage.output_tokens)
+            return {"result": operation.result_codec.dump(result)}
         ctx = _run_context(params)
         deps = self._backend.deps(ctx).draft()
         usage_before, usage = copy.deepcopy(ctx.usage), copy.deepcopy(ctx.usage)
@@ -171,6 +180,16 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
             outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
         return outcome
+
+
+def _characters(messages: list[ModelMessage]) -> int:
+    """Estimate the size of a prompt: what the provider has counted for the last response, plus the later messages."""
+    for position in reversed(range(len(messages))):
+        message = messages[position]
+        if isinstance(message, ModelResponse) and message.usage.total_tokens:
+            later = ModelMessagesTypeAdapter.dump_json(messages[position + 1 :])
+            return message.usage.total_tokens * CHARACTERS_PER_TOKEN + len(later)
+    return len(ModelMessagesTypeAdapter.dump_json(messages))
 
 
 def _run_context(params: Any) -> RunContext[Any]:

@@ -1750,6 +1750,682 @@ class SteerInvocationsResponse(_message.Message):
 Global___SteerInvocationsResponse: _TypeAlias = SteerInvocationsResponse  # noqa: Y015
 
 @_typing.final
+class JobFilter(_message.Message):
+    """Selects the invocations that match all of the given fields. A field that is present and empty is refused."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    ATTRIBUTE_FIELD_NUMBER: _builtins.int
+    WHERE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    handler: _builtins.str
+    key: _builtins.str
+    scope: _builtins.str
+    deployment: _builtins.str
+    """The id of the deployment that the invocation is pinned to."""
+    since: _builtins.str
+    """Created at most this long ago, such as "2h"."""
+    until: _builtins.str
+    """Created more than this long ago."""
+    search: _builtins.str
+    """Text to find in the target, id, idempotency key or failure."""
+    @_builtins.property
+    def status(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Any may match. The default is the statuses that the action is meant for."""
+
+    @_builtins.property
+    def attribute(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Search attributes, as NAME=VALUE."""
+
+    @_builtins.property
+    def where(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """SQL conditions on sys_invocation."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str | None = ...,
+        handler: _builtins.str | None = ...,
+        key: _builtins.str | None = ...,
+        scope: _builtins.str | None = ...,
+        deployment: _builtins.str | None = ...,
+        since: _builtins.str | None = ...,
+        until: _builtins.str | None = ...,
+        search: _builtins.str | None = ...,
+        status: _abc.Iterable[_builtins.str] | None = ...,
+        attribute: _abc.Iterable[_builtins.str] | None = ...,
+        where: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deployment", b"_deployment", "_handler", b"_handler", "_key", b"_key", "_scope", b"_scope", "_search", b"_search", "_service", b"_service", "_since", b"_since", "_until", b"_until", "deployment", b"deployment", "handler", b"handler", "key", b"key", "scope", b"scope", "search", b"search", "service", b"service", "since", b"since", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deployment", b"_deployment", "_handler", b"_handler", "_key", b"_key", "_scope", b"_scope", "_search", b"_search", "_service", b"_service", "_since", b"_since", "_until", b"_until", "attribute", b"attribute", "deployment", b"deployment", "handler", b"handler", "key", b"key", "scope", b"scope", "search", b"search", "service", b"service", "since", b"since", "status", b"status", "until", b"until", "where", b"where"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__deployment: _TypeAlias = _typing.Literal["deployment"]  # noqa: Y015
+    _WhichOneofArgType__deployment: _TypeAlias = _typing.Literal["_deployment", b"_deployment"]  # noqa: Y015
+    _WhichOneofReturnType__handler: _TypeAlias = _typing.Literal["handler"]  # noqa: Y015
+    _WhichOneofArgType__handler: _TypeAlias = _typing.Literal["_handler", b"_handler"]  # noqa: Y015
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__scope: _TypeAlias = _typing.Literal["scope"]  # noqa: Y015
+    _WhichOneofArgType__scope: _TypeAlias = _typing.Literal["_scope", b"_scope"]  # noqa: Y015
+    _WhichOneofReturnType__search: _TypeAlias = _typing.Literal["search"]  # noqa: Y015
+    _WhichOneofArgType__search: _TypeAlias = _typing.Literal["_search", b"_search"]  # noqa: Y015
+    _WhichOneofReturnType__service: _TypeAlias = _typing.Literal["service"]  # noqa: Y015
+    _WhichOneofArgType__service: _TypeAlias = _typing.Literal["_service", b"_service"]  # noqa: Y015
+    _WhichOneofReturnType__since: _TypeAlias = _typing.Literal["since"]  # noqa: Y015
+    _WhichOneofArgType__since: _TypeAlias = _typing.Literal["_since", b"_since"]  # noqa: Y015
+    _WhichOneofReturnType__until: _TypeAlias = _typing.Literal["until"]  # noqa: Y015
+    _WhichOneofArgType__until: _TypeAlias = _typing.Literal["_until", b"_until"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deployment) -> _WhichOneofReturnType__deployment | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__handler) -> _WhichOneofReturnType__handler | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scope) -> _WhichOneofReturnType__scope | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__search) -> _WhichOneofReturnType__search | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__service) -> _WhichOneofReturnType__service | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since) -> _WhichOneofReturnType__since | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__until) -> _WhichOneofReturnType__until | None: ...
+
+Global___JobFilter: _TypeAlias = JobFilter  # noqa: Y015
+
+@_typing.final
+class CreateJobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    CREATED_BEFORE_MS_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    KEEP_THROUGH_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    action: Global___Job.Action.ValueType
+    created_before_ms: _builtins.int
+    """From the preview, so that the filter selects no invocation that is newer than that."""
+    deployment: _builtins.str
+    """As in ResumeInvocationRequest and RestartInvocationRequest."""
+    keep_through: _builtins.int
+    """As in RestartInvocationRequest."""
+    rate: _builtins.str
+    """The most invocations per time, such as "50/s" or "600/m"."""
+    idempotency_key: _builtins.str
+    """Repeating a request with the same key and token returns the first job."""
+    @_builtins.property
+    def filter(self) -> Global___JobFilter:
+        """With search or where, at most 100,000 invocations may match."""
+
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Instead of a filter; at most 100,000."""
+
+    def __init__(
+        self,
+        *,
+        action: Global___Job.Action.ValueType = ...,
+        filter: Global___JobFilter | None = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        created_before_ms: _builtins.int = ...,
+        deployment: _builtins.str = ...,
+        keep_through: _builtins.int = ...,
+        rate: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_before_ms", b"created_before_ms", "deployment", b"deployment", "filter", b"filter", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "rate", b"rate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateJobRequest: _TypeAlias = CreateJobRequest  # noqa: Y015
+
+@_typing.final
+class JobPreview(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Group(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SERVICE_FIELD_NUMBER: _builtins.int
+        HANDLER_FIELD_NUMBER: _builtins.int
+        DEPLOYMENT_ID_FIELD_NUMBER: _builtins.int
+        COUNT_FIELD_NUMBER: _builtins.int
+        service: _builtins.str
+        handler: _builtins.str
+        deployment_id: _builtins.str
+        """Empty for invocations that are not pinned to a deployment."""
+        count: _builtins.int
+        def __init__(
+            self,
+            *,
+            service: _builtins.str = ...,
+            handler: _builtins.str = ...,
+            deployment_id: _builtins.str = ...,
+            count: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "deployment_id", b"deployment_id", "handler", b"handler", "service", b"service"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    CREATED_BEFORE_MS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    created_before_ms: _builtins.int
+    """The counted invocations were created before this time."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobPreview.Group]:
+        """The largest first."""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        groups: _abc.Iterable[Global___JobPreview.Group] | None = ...,
+        created_before_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created_before_ms", b"created_before_ms", "groups", b"groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JobPreview: _TypeAlias = JobPreview  # noqa: Y015
+
+@_typing.final
+class Job(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Job._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACTION_UNSPECIFIED: Job._Action.ValueType  # 0
+        CANCEL: Job._Action.ValueType  # 1
+        KILL: Job._Action.ValueType  # 2
+        PAUSE: Job._Action.ValueType  # 3
+        RESUME: Job._Action.ValueType  # 4
+        RESTART: Job._Action.ValueType  # 5
+        PURGE: Job._Action.ValueType  # 6
+        PURGE_JOURNAL: Job._Action.ValueType  # 7
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    ACTION_UNSPECIFIED: Job.Action.ValueType  # 0
+    CANCEL: Job.Action.ValueType  # 1
+    KILL: Job.Action.ValueType  # 2
+    PAUSE: Job.Action.ValueType  # 3
+    RESUME: Job.Action.ValueType  # 4
+    RESTART: Job.Action.ValueType  # 5
+    PURGE: Job.Action.ValueType  # 6
+    PURGE_JOURNAL: Job.Action.ValueType  # 7
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Job._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNSPECIFIED: Job._State.ValueType  # 0
+        SELECTING: Job._State.ValueType  # 1
+        """The total is still growing, and no invocation has been changed."""
+        RUNNING: Job._State.ValueType  # 2
+        CANCELLING: Job._State.ValueType  # 3
+        COMPLETED: Job._State.ValueType  # 4
+        """Each selected invocation is done, skipped or failed."""
+        CANCELLED: Job._State.ValueType  # 5
+        FAILED: Job._State.ValueType  # 6
+        """The selection could not be completed, and no invocation was changed."""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNSPECIFIED: Job.State.ValueType  # 0
+    SELECTING: Job.State.ValueType  # 1
+    """The total is still growing, and no invocation has been changed."""
+    RUNNING: Job.State.ValueType  # 2
+    CANCELLING: Job.State.ValueType  # 3
+    COMPLETED: Job.State.ValueType  # 4
+    """Each selected invocation is done, skipped or failed."""
+    CANCELLED: Job.State.ValueType  # 5
+    FAILED: Job.State.ValueType  # 6
+    """The selection could not be completed, and no invocation was changed."""
+
+    ID_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    KEEP_THROUGH_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    CREATED_BY_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    CANCELLED_BY_FIELD_NUMBER: _builtins.int
+    CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    action: Global___Job.Action.ValueType
+    deployment: _builtins.str
+    keep_through: _builtins.int
+    rate: _builtins.str
+    state: Global___Job.State.ValueType
+    problem: _builtins.str
+    """Why the job is waiting, or has failed."""
+    total: _builtins.int
+    done: _builtins.int
+    skipped: _builtins.int
+    failed: _builtins.int
+    created_by: _builtins.str
+    """The name of the token."""
+    cancelled_by: _builtins.str
+    created_at_ms: _builtins.int
+    ended_at_ms: _builtins.int
+    """0 until the job has ended."""
+    @_builtins.property
+    def filter(self) -> Global___JobFilter:
+        """Absent if the invocations were named by id."""
+
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobItem]:
+        """At most 10 examples."""
+
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services to which that token was limited, if it was."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        action: Global___Job.Action.ValueType = ...,
+        filter: Global___JobFilter | None = ...,
+        deployment: _builtins.str = ...,
+        keep_through: _builtins.int = ...,
+        rate: _builtins.str = ...,
+        state: Global___Job.State.ValueType = ...,
+        problem: _builtins.str = ...,
+        total: _builtins.int = ...,
+        done: _builtins.int = ...,
+        skipped: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        failures: _abc.Iterable[Global___JobItem] | None = ...,
+        created_by: _builtins.str = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        cancelled_by: _builtins.str = ...,
+        created_at_ms: _builtins.int = ...,
+        ended_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Job: _TypeAlias = Job  # noqa: Y015
+
+@_typing.final
+class JobItem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Result:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[JobItem._Result.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        RESULT_UNSPECIFIED: JobItem._Result.ValueType  # 0
+        PENDING: JobItem._Result.ValueType  # 1
+        DONE: JobItem._Result.ValueType  # 2
+        SKIPPED: JobItem._Result.ValueType  # 3
+        """The invocation no longer needed the action: it had ended, was running, or was purged."""
+        FAILED: JobItem._Result.ValueType  # 4
+
+    class Result(_Result, metaclass=_ResultEnumTypeWrapper): ...
+    RESULT_UNSPECIFIED: JobItem.Result.ValueType  # 0
+    PENDING: JobItem.Result.ValueType  # 1
+    DONE: JobItem.Result.ValueType  # 2
+    SKIPPED: JobItem.Result.ValueType  # 3
+    """The invocation no longer needed the action: it had ended, was running, or was purged."""
+    FAILED: JobItem.Result.ValueType  # 4
+
+    ID_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    APPENDED_FIELD_NUMBER: _builtins.int
+    NEW_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The id of the invocation."""
+    result: Global___JobItem.Result.ValueType
+    appended: _builtins.bool
+    """The action is durable, and takes effect when the running handler reacts."""
+    new_id: _builtins.str
+    """The id of the new invocation, after a restart."""
+    status: _builtins.int
+    """If skipped or failed, the gRPC status code that a single request would have got."""
+    message: _builtins.str
+    """The reason for skipping or failing."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        result: Global___JobItem.Result.ValueType = ...,
+        appended: _builtins.bool = ...,
+        new_id: _builtins.str = ...,
+        status: _builtins.int = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended", b"appended", "id", b"id", "message", b"message", "new_id", b"new_id", "result", b"result", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JobItem: _TypeAlias = JobItem  # noqa: Y015
+
+@_typing.final
+class JobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JobRequest: _TypeAlias = JobRequest  # noqa: Y015
+
+@_typing.final
+class ListJobsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """0 lists all."""
+    def __init__(
+        self,
+        *,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobsRequest: _TypeAlias = ListJobsRequest  # noqa: Y015
+
+@_typing.final
+class ListJobsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOBS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Job]:
+        """The newest first."""
+
+    def __init__(
+        self,
+        *,
+        jobs: _abc.Iterable[Global___Job] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobsResponse: _TypeAlias = ListJobsResponse  # noqa: Y015
+
+@_typing.final
+class ListJobItemsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The id of the job."""
+    result: Global___JobItem.Result.ValueType
+    """Only items with this result."""
+    page_size: _builtins.int
+    """At most 1,000; 100 by default. A page may be shorter and still have a successor."""
+    page_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        result: Global___JobItem.Result.ValueType = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "page_size", b"page_size", "page_token", b"page_token", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobItemsRequest: _TypeAlias = ListJobItemsRequest  # noqa: Y015
+
+@_typing.final
+class ListJobItemsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty after the last page."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobItem]: ...
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___JobItem] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListJobItemsResponse: _TypeAlias = ListJobItemsResponse  # noqa: Y015
+
+@_typing.final
+class AuditRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Outcome:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AuditRecord._Outcome.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        OUTCOME_UNSPECIFIED: AuditRecord._Outcome.ValueType  # 0
+        DONE: AuditRecord._Outcome.ValueType  # 1
+        REFUSED: AuditRecord._Outcome.ValueType  # 2
+        UNKNOWN: AuditRecord._Outcome.ValueType  # 3
+        """The request timed out or was interrupted, and may have taken effect."""
+
+    class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper): ...
+    OUTCOME_UNSPECIFIED: AuditRecord.Outcome.ValueType  # 0
+    DONE: AuditRecord.Outcome.ValueType  # 1
+    REFUSED: AuditRecord.Outcome.ValueType  # 2
+    UNKNOWN: AuditRecord.Outcome.ValueType  # 3
+    """The request timed out or was interrupted, and may have taken effect."""
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Records are numbered in the order in which they were stored."""
+    at_ms: _builtins.int
+    caller: _builtins.str
+    """The name of the token, or "anonymous"."""
+    node: _builtins.str
+    """The node that received the request."""
+    operation: _builtins.str
+    target: _builtins.str
+    """The names and numbers in the request, without values."""
+    service: _builtins.str
+    """The service that the request names, if any."""
+    outcome: Global___AuditRecord.Outcome.ValueType
+    detail: _builtins.str
+    """The error's message, or the id of the job, invocation or deployment in the response."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        at_ms: _builtins.int = ...,
+        caller: _builtins.str = ...,
+        node: _builtins.str = ...,
+        operation: _builtins.str = ...,
+        target: _builtins.str = ...,
+        service: _builtins.str = ...,
+        outcome: Global___AuditRecord.Outcome.ValueType = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "caller", b"caller", "detail", b"detail", "node", b"node", "number", b"number", "operation", b"operation", "outcome", b"outcome", "service", b"service", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
+
+@_typing.final
+class ListAuditRecordsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLER_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    operation: _builtins.str
+    service: _builtins.str
+    outcome: Global___AuditRecord.Outcome.ValueType
+    search: _builtins.str
+    """Text to find in the caller, operation, target or detail, in any case."""
+    since: _builtins.str
+    """At most this long ago, such as "2h"."""
+    until: _builtins.str
+    """More than this long ago."""
+    page_size: _builtins.int
+    """At most 1,000; 100 by default. A page may be shorter and still have a successor."""
+    page_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        caller: _builtins.str | None = ...,
+        operation: _builtins.str | None = ...,
+        service: _builtins.str | None = ...,
+        outcome: Global___AuditRecord.Outcome.ValueType = ...,
+        search: _builtins.str | None = ...,
+        since: _builtins.str | None = ...,
+        until: _builtins.str | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_caller", b"_caller", "_operation", b"_operation", "_search", b"_search", "_service", b"_service", "_since", b"_since", "_until", b"_until", "caller", b"caller", "operation", b"operation", "search", b"search", "service", b"service", "since", b"since", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_caller", b"_caller", "_operation", b"_operation", "_search", b"_search", "_service", b"_service", "_since", b"_since", "_until", b"_until", "caller", b"caller", "operation", b"operation", "outcome", b"outcome", "page_size", b"page_size", "page_token", b"page_token", "search", b"search", "service", b"service", "since", b"since", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__caller: _TypeAlias = _typing.Literal["caller"]  # noqa: Y015
+    _WhichOneofArgType__caller: _TypeAlias = _typing.Literal["_caller", b"_caller"]  # noqa: Y015
+    _WhichOneofReturnType__operation: _TypeAlias = _typing.Literal["operation"]  # noqa: Y015
+    _WhichOneofArgType__operation: _TypeAlias = _typing.Literal["_operation", b"_operation"]  # noqa: Y015
+    _WhichOneofReturnType__search: _TypeAlias = _typing.Literal["search"]  # noqa: Y015
+    _WhichOneofArgType__search: _TypeAlias = _typing.Literal["_search", b"_search"]  # noqa: Y015
+    _WhichOneofReturnType__service: _TypeAlias = _typing.Literal["service"]  # noqa: Y015
+    _WhichOneofArgType__service: _TypeAlias = _typing.Literal["_service", b"_service"]  # noqa: Y015
+    _WhichOneofReturnType__since: _TypeAlias = _typing.Literal["since"]  # noqa: Y015
+    _WhichOneofArgType__since: _TypeAlias = _typing.Literal["_since", b"_since"]  # noqa: Y015
+    _WhichOneofReturnType__until: _TypeAlias = _typing.Literal["until"]  # noqa: Y015
+    _WhichOneofArgType__until: _TypeAlias = _typing.Literal["_until", b"_until"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__caller) -> _WhichOneofReturnType__caller | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__operation) -> _WhichOneofReturnType__operation | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__search) -> _WhichOneofReturnType__search | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__service) -> _WhichOneofReturnType__service | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since) -> _WhichOneofReturnType__since | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__until) -> _WhichOneofReturnType__until | None: ...
+
+Global___ListAuditRecordsRequest: _TypeAlias = ListAuditRecordsRequest  # noqa: Y015
+
+@_typing.final
+class ListAuditRecordsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty after the last page."""
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditRecord]: ...
+    def __init__(
+        self,
+        *,
+        records: _abc.Iterable[Global___AuditRecord] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListAuditRecordsResponse: _TypeAlias = ListAuditRecordsResponse  # noqa: Y015
+
+@_typing.final
 class ResumeInvocationRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -144,6 +144,41 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.FromString,
                 _registered_method=True)
+        self.PreviewJob = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/PreviewJob',
+                request_serializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.JobPreview.FromString,
+                _registered_method=True)
+        self.CreateJob = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/CreateJob',
+                request_serializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.Job.FromString,
+                _registered_method=True)
+        self.ListJobs = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListJobs',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListJobsResponse.FromString,
+                _registered_method=True)
+        self.GetJob = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/GetJob',
+                request_serializer=holdfast__proto_dot_admin__pb2.JobRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.Job.FromString,
+                _registered_method=True)
+        self.CancelJob = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/CancelJob',
+                request_serializer=holdfast__proto_dot_admin__pb2.JobRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.Job.FromString,
+                _registered_method=True)
+        self.ListJobItems = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListJobItems',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListJobItemsRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListJobItemsResponse.FromString,
+                _registered_method=True)
+        self.ListAuditRecords = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListAuditRecords',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.FromString,
+                _registered_method=True)
         self.ListState = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ListState',
                 request_serializer=holdfast__proto_dot_admin__pb2.ListStateRequest.SerializeToString,
@@ -449,6 +484,54 @@ class AdminServicer(object):
 
     def SteerInvocations(self, request, context):
         """Applies one of the above to many invocations. A failure for one does not stop the others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewJob(self, request, context):
+        """Counts the invocations that a job would select.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateJob(self, request, context):
+        """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
+        upgrade, this fails with UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJobs(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetJob(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelJob(self, request, context):
+        """Asks a job to stop. What it has done is not undone.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJobItems(self, request, context):
+        """Lists a job's invocations, each with the result of the action.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListAuditRecords(self, request, context):
+        """Lists the changes that operators have requested, the newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -784,6 +867,41 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SteerInvocations,
                     request_deserializer=holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.SerializeToString,
+            ),
+            'PreviewJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewJob,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.JobPreview.SerializeToString,
+            ),
+            'CreateJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateJob,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.Job.SerializeToString,
+            ),
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListJobsRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListJobsResponse.SerializeToString,
+            ),
+            'GetJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetJob,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.JobRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.Job.SerializeToString,
+            ),
+            'CancelJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelJob,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.JobRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.Job.SerializeToString,
+            ),
+            'ListJobItems': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobItems,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListJobItemsRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListJobItemsResponse.SerializeToString,
+            ),
+            'ListAuditRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListAuditRecords,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.SerializeToString,
             ),
             'ListState': grpc.unary_unary_rpc_method_handler(
                     servicer.ListState,
@@ -1540,6 +1658,195 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/SteerInvocations',
             holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/PreviewJob',
+            holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.JobPreview.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/CreateJob',
+            holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.Job.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJobs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListJobs',
+            holdfast__proto_dot_admin__pb2.ListJobsRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListJobsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/GetJob',
+            holdfast__proto_dot_admin__pb2.JobRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.Job.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/CancelJob',
+            holdfast__proto_dot_admin__pb2.JobRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.Job.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJobItems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListJobItems',
+            holdfast__proto_dot_admin__pb2.ListJobItemsRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListJobItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListAuditRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListAuditRecords',
+            holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -71,6 +71,20 @@ class AdminStub:
     """Runs a completed invocation again, as a new one."""
     SteerInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
+    PreviewJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]
+    """Counts the invocations that a job would select."""
+    CreateJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]
+    """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
+    upgrade, this fails with UNIMPLEMENTED.
+    """
+    ListJobs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]
+    GetJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]
+    CancelJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]
+    """Asks a job to stop. What it has done is not undone."""
+    ListJobItems: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobItemsRequest, _admin_pb2.ListJobItemsResponse]
+    """Lists a job's invocations, each with the result of the action."""
+    ListAuditRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]
+    """Lists the changes that operators have requested, the newest first."""
     ListState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]
     ReadList: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]
     EditState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]
@@ -171,6 +185,20 @@ class AdminAsyncStub(AdminStub):
     """Runs a completed invocation again, as a new one."""
     SteerInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]  # type: ignore[assignment]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
+    PreviewJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]  # type: ignore[assignment]
+    """Counts the invocations that a job would select."""
+    CreateJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]  # type: ignore[assignment]
+    """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
+    upgrade, this fails with UNIMPLEMENTED.
+    """
+    ListJobs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]  # type: ignore[assignment]
+    GetJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]  # type: ignore[assignment]
+    CancelJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]  # type: ignore[assignment]
+    """Asks a job to stop. What it has done is not undone."""
+    ListJobItems: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobItemsRequest, _admin_pb2.ListJobItemsResponse]  # type: ignore[assignment]
+    """Lists a job's invocations, each with the result of the action."""
+    ListAuditRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]  # type: ignore[assignment]
+    """Lists the changes that operators have requested, the newest first."""
     ListState: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]  # type: ignore[assignment]
     ReadList: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]  # type: ignore[assignment]
     EditState: _aio.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]  # type: ignore[assignment]
@@ -400,6 +428,62 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SteerInvocationsResponse, _abc.Awaitable[_admin_pb2.SteerInvocationsResponse]]:
         """Applies one of the above to many invocations. A failure for one does not stop the others."""
+
+    @_abc_1.abstractmethod
+    def PreviewJob(
+        self,
+        request: _admin_pb2.CreateJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.JobPreview, _abc.Awaitable[_admin_pb2.JobPreview]]:
+        """Counts the invocations that a job would select."""
+
+    @_abc_1.abstractmethod
+    def CreateJob(
+        self,
+        request: _admin_pb2.CreateJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.Job, _abc.Awaitable[_admin_pb2.Job]]:
+        """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
+        upgrade, this fails with UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def ListJobs(
+        self,
+        request: _admin_pb2.ListJobsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListJobsResponse, _abc.Awaitable[_admin_pb2.ListJobsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetJob(
+        self,
+        request: _admin_pb2.JobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.Job, _abc.Awaitable[_admin_pb2.Job]]: ...
+
+    @_abc_1.abstractmethod
+    def CancelJob(
+        self,
+        request: _admin_pb2.JobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.Job, _abc.Awaitable[_admin_pb2.Job]]:
+        """Asks a job to stop. What it has done is not undone."""
+
+    @_abc_1.abstractmethod
+    def ListJobItems(
+        self,
+        request: _admin_pb2.ListJobItemsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListJobItemsResponse, _abc.Awaitable[_admin_pb2.ListJobItemsResponse]]:
+        """Lists a job's invocations, each with the result of the action."""
+
+    @_abc_1.abstractmethod
+    def ListAuditRecords(
+        self,
+        request: _admin_pb2.ListAuditRecordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListAuditRecordsResponse, _abc.Awaitable[_admin_pb2.ListAuditRecordsResponse]]:
+        """Lists the changes that operators have requested, the newest first."""
 
     @_abc_1.abstractmethod
     def ListState(

@@ -41,14 +41,17 @@ async def submit_commands(
     commands_of: Sequence[Callable[[int], Command]],
     *,
     seconds_max: float = REPLY_SECONDS_MAX,
+    applied: Callable[[], None] | None = None,
 ) -> list[Reply]:
-    """Submit several commands together and return their replies. If this raises, some may have been applied."""
+    """Submit several commands together and return their replies. If this raises, some may have been applied.
+
+    ``applied`` is called for each command when it is applied, even if this wait has ended by then."""
     waiter = _Waiter(asyncio.get_running_loop().create_future(), len(commands_of))
     requests: list[int] = []
     try:
         for command_of in commands_of:
             requests.append(processor.next_request(waiter))
-            processor.submit(command_of(requests[-1]))
+            processor.submit(command_of(requests[-1]), *([applied] if applied else []))
         async with asyncio.timeout(seconds_max):
             await waiter.done
         return [waiter.replies[request] for request in requests]

@@ -20,7 +20,7 @@ from holdfast_log.types import LogError
 SECONDS_MAX = 30.0
 """Long enough for an endpoint's discovery, and for the election of a new leader."""
 
-_STATUSES: dict[int, grpc.StatusCode] = {status.value[0]: status for status in grpc.StatusCode}
+STATUSES: dict[int, grpc.StatusCode] = {status.value[0]: status for status in grpc.StatusCode}
 _ERRORS: dict[grpc.StatusCode, type[AdminError]] = {
     kind.status: kind
     for kind in (
@@ -57,7 +57,7 @@ class NoLeader(Unavailable):
 
 def error_from_refusal(refused: Refused) -> AdminError:
     """Convert another node's refusal to the exception that the node raised."""
-    status = _STATUSES.get(refused.code, grpc.StatusCode.UNAVAILABLE)
+    status = STATUSES.get(refused.code, grpc.StatusCode.UNAVAILABLE)
     error = _ERRORS.get(status, AdminError)(refused.message)
     error.status, error.http_status = status, refused.http_status
     return error

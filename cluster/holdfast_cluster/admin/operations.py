@@ -9,7 +9,8 @@
         ├─ forwarding to the leader of the partition that the request concerns
         └─ the permission of each REST route that uses it; optionally the whole route, with its OpenAPI schemas
 
-The implementations are the methods of `AdminServicer`. CONTRIBUTING.md has the recipe for adding one.
+The implementations are the methods of `AdminServicer` and its base classes. CONTRIBUTING.md has the recipe for adding
+one.
 """
 
 from __future__ import annotations
@@ -122,7 +123,8 @@ def operation(
 
 
 def operations_of(servicer: type) -> dict[str, Operation[Any, Any]]:
-    """Return the operations that a class declares, by name, and assert that they cover admin.proto."""
-    declared = {each.name: each for each in vars(servicer).values() if isinstance(each, Operation)}
+    """Return the operations that a class declares or inherits, by name, and assert that they cover admin.proto."""
+    members = [each for base in servicer.__mro__ for each in vars(base).values()]
+    declared = {each.name: each for each in members if isinstance(each, Operation)}
     check_complete(SERVICE, declared)
     return declared

@@ -19,8 +19,10 @@ import grpc.aio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.audit_listing import AuditRpcs
+from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
 from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.findings import trouble_findings, unresponsive_findings
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
@@ -63,6 +65,8 @@ from holdfast_cluster.admin.invocations.steering import (
     unknown_invocation,
 )
 from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
+from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, JobRpcs
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
 from holdfast_cluster.admin.limits import set_limit
 from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
@@ -72,6 +76,7 @@ from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.state import StateAdmin
+from holdfast_cluster.config.config import Config
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
@@ -158,11 +163,11 @@ class ServedNode(AdminNode, Protocol):
     def backup_admin(self) -> BackupAdmin: ...
 
 
-class AdminServicer:
+class AdminServicer(JobRpcs, AuditRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
-    def __init__(self, node: ServedNode) -> None:
-        self._node = node
+    def __init__(self, node: ServedNode, config: Config | None = None) -> None:
+        self._node, config = node, config or Config()
         self.cluster = ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
         self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
@@ -171,7 +176,11 @@ class AdminServicer:
         node.attention.sources = self._sources.states
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
-        self._new_id = IdGenerator(lambda: time.time_ns() // 1_000_000)
+        self._new_id = IdGenerator(_now_ms)
+        self.audit_table = AuditTable(node, _now_ms, config.audit.retention_ms, config.audit.records_max)
+        self.audit = AuditLog(self.audit_table)
+        job_parts = JobParts(node, self._new_id)
+        super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
             STATUS_OF_NODE: self._serve_status,
@@ -180,6 +189,9 @@ class AdminServicer:
             HISTORY_OF_NODE: self._serve_history,
             WORKERS_OF_NODE: self._serve_workers,
             STEER_BATCH: self._serve_steer_batch,
+            JOB_STEP: job_parts.serve,
+            CHANGE_JOB: self.serve_job_change,
+            STORE_AUDIT: self.audit_table.serve,
             PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
             RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
         }
@@ -373,7 +385,8 @@ class AdminServicer:
             lambda method, one: self.execute(OPERATIONS[method], one, caller),
             lambda each: self._node.router.partition_of(_decode_id(each)),
             self._steer_batch,
-            partial(audit.record, caller.name),
+            self.audit,
+            caller.name,
         )
 
     async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
@@ -483,6 +496,9 @@ class AdminServicer:
     async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
         return await self.query(request)
 
+    async def _query_as(self, statement: str, caller: Caller) -> pb.QueryResponse:
+        return await self.execute(self.Query, pb.QueryRequest(statement=statement), caller)
+
     # ------------------------------------------------------------ the node
 
     @operation(READ)
@@ -586,17 +602,8 @@ class AdminServicer:
         """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
         if operation.audit is Audit.NONE:
             return await self._run_as(operation, request, caller)
-        try:
-            response = await self._run_as(operation, request, caller)
-        except AdminError as error:
-            audit.record(caller.name, operation.name, request, error.message)
-            raise
-        except BaseException:
-            audit.record_interrupted(caller.name, operation.name, request)
-            raise
-        if operation.audit is not Audit.PER_ITEM:
-            audit.record(caller.name, operation.name, request)
-        return response
+        work = self._run_as(operation, request, caller)
+        return await self.audit.run(caller.name, operation.name, request, work, operation.audit is Audit.PER_ITEM)
 
     async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation within the restrictions of the caller's token.
@@ -726,6 +733,10 @@ class AdminServicer:
 
 
 OPERATIONS = operations_of(AdminServicer)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 async def _no_queries(request: pb.QueryRequest) -> pb.QueryResponse:

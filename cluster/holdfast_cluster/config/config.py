@@ -472,6 +472,24 @@ class BackupConfig(Section, frozen=True):
     ] = 128 * MIB
 
 
+class JobsConfig(Section, frozen=True):
+    retention_ms: Annotated[
+        int, Meta(ge=SECOND, le=YEAR, description="How long a bulk job and its results are kept after it has ended.")
+    ] = 7 * DAY
+
+
+class AuditConfig(Section, frozen=True):
+    """The values of the node that leads partition 0 apply, so they should be the same on all nodes."""
+
+    retention_ms: Annotated[
+        int, Meta(ge=SECOND, le=DECADE, description="How long a record of the audit log is kept.")
+    ] = 90 * DAY
+    records_max: Annotated[
+        int,
+        Meta(ge=100, le=10**9, description="Records that are kept, not counting refusals. The oldest go first."),
+    ] = 1_000_000
+
+
 class LoggingConfig(Section, frozen=True):
     level: Annotated[
         Literal["debug", "info", "warning", "error"], Meta(description="Minimum level of messages that are written.")
@@ -492,4 +510,6 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     services: ServicesConfig = ServicesConfig()
     security: SecurityConfig = SecurityConfig()
     backup: BackupConfig = BackupConfig()
+    jobs: JobsConfig = JobsConfig()
+    audit: AuditConfig = AuditConfig()
     logging: LoggingConfig = LoggingConfig()

@@ -189,14 +189,14 @@ class Node:
         self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
         log_servicer = LogServicer(self.public_logs, self._grpc_address)
         self.attention = Attention(self)
-        administration = AdminServicer(self)
+        self.administration = administration = AdminServicer(self, config)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
         administration.query = self.queries.answer
         administration.internal_methods[SIGNING_KEY] = signing_key.serve
         administration.internal_methods[READ_ROWS] = self.queries.serve_rows
         administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.serve_newest
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older
-        self._workers = WorkersServicer(self, tokens)
+        self._workers = WorkersServicer(self, tokens, administration.audit)
         administration.internal_methods[REGISTER_WORKER] = self._workers.register_at_leader
         self._internal_methods = administration.internal_methods
         self._siblings = None if process is None else SiblingStatus(self, process)
@@ -205,7 +205,13 @@ class Node:
         self._log_proxy = None if layout is None or layout.is_first else LogProxy(layout.public_logs_address)
         logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
         services = ingress_service(self.grpc_ingress), admin_service(administration), logs
-        self.grpc = GrpcServer(*services, workers_service(self._workers), tokens=tokens, shared=layout is not None)
+        self.grpc = GrpcServer(
+            *services,
+            workers_service(self._workers),
+            tokens=tokens,
+            shared=layout is not None,
+            audit=administration.audit,
+        )
         rest = Rest(administration, self.queries)
         admin_http = AdminHttp(self, rest, self._siblings)
         serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
@@ -309,6 +315,7 @@ class Node:
         self._fabric = fabric = await open_fabric(config, self.security.nodes)
         self.log = log = await open_log(config, config.node.partitions, fabric, has_siblings=self._layout is not None)
         log.on_fatal = self._fail
+        await self.administration.audit_table.open(Path(config.node.data_dir))
         self.public_logs.open(log, config.log.public_logs)
         for partition in log.hosted:
             if partition < config.node.partitions:  # the others are public logs
@@ -343,6 +350,7 @@ class Node:
 
     def _leadership_changed(self) -> None:
         self.router.changed()
+        self.administration.jobs.wake()
         if self._fabric is not None:
             self._format_upgrade.leadership_changed()
 
@@ -527,6 +535,7 @@ class Node:
         if self._watch is not None:
             self._watch.cancel()
         self.attention.close()
+        await self.administration.jobs.close()
         self._format_upgrade.close()
         self.deployments.close()
         if self.reconciler is not None:
@@ -544,6 +553,7 @@ class Node:
         )
         timer.cancel()
         self.ingress.close()
+        await self.administration.audit_table.close()
         if self.backup is not None:
             await self.backup.close()
         if self._log_proxy is not None:

@@ -223,6 +223,13 @@ _DECLARATIONS = {
         paused:bool next_at:time started:u64 failed:u64 skipped:u64 waiting:u32 last_due_at:time last_invocation_id
         last_failure running_id created_at:time modified_at:time partition:u32
     """,
+    "jobs": """
+        id action filter:texts service deployment rate state problem total:u64 done:u64 skipped:u64 failed:u64
+        created_by cancelled_by created_at:time ended_at:time
+    """,
+    "audit_log": """
+        number:u64 at:time caller node operation target service outcome detail
+    """,
     "partitions": """
         partition:u32 leader term:u64 last_index:u64 running_invocations:u32 replicas:texts going_on
     """,
@@ -271,6 +278,7 @@ KEYS: dict[str, tuple[str, ...]] = {
     "state": (*_OF_OBJECT, "key"),
     "state_lists": (*_OF_OBJECT, "key"),
     "schedules": ("name",),
+    "jobs": ("id",),
     "limits": ("name",),
 }
 """The columns that identify a row while its other columns change. In the other tables, all columns together do."""

@@ -6,9 +6,12 @@ sys_invocation, which also distinguishes running from waiting for a retry.
 
 from __future__ import annotations
 
+from holdfast_cluster.admin.jobs.actions import ACTIONS
 from holdfast_cluster.sql.columns import INVOCATIONS
+from holdfast_partition_processor.model.audit import AuditOutcome
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.job import JobState
 
 SERVICE_TYPES = {
     HandlerType.SERVICE: "service",
@@ -50,6 +53,9 @@ ENUMERATIONS: dict[tuple[str, str], tuple[str, ...]] = {
     ("sys_invocation", "status"): ("ready", *dict.fromkeys(LIVE_STATUS.values())),
     ("sys_invocation_status", "status"): tuple(dict.fromkeys(STORED_STATUS.values())),
     ("sys_service", "ty"): _INVOCATION_ENUMERATIONS["target_service_ty"],
+    ("jobs", "action"): tuple(name.lower() for name in ACTIONS),
+    ("jobs", "state"): tuple(each.name.lower() for each in JobState),
+    ("audit_log", "outcome"): tuple(each.name.lower() for each in AuditOutcome),
     ("sys_logs", "level"): ("debug", "info", "warning", "error", "critical", "level N"),
 }
 """All values that a column can have, by table and column. A final N stands for any number."""

@@ -116,7 +116,8 @@ class _RelayedSession:
 
 
 class WorkersServicer:
-    def __init__(self, node: WorkersNode, tokens: Tokens | None) -> None:
+    def __init__(self, node: WorkersNode, tokens: Tokens | None, audit_log: audit.AuditLog) -> None:
+        self._audit = audit_log
         self.relay: Relay | None = None
         """Set once this node is linked with others."""
         self._node = node
@@ -158,11 +159,12 @@ class WorkersServicer:
         except EarlierRelease as error:
             await _abort(context, NotUpgraded.status, error.message)
         except AdminError as error:
-            audit.record(caller, REGISTER_WORKER, audited, error.message)
+            self._audit.failed(caller, REGISTER_WORKER, audited, error.status, error.message)
             await _abort(context, error.status, error.message)
         response = pb.RegisterResponse.FromString(answer)
         if response.created:
-            audit.record(caller, REGISTER_WORKER, audited)
+            self._audit.done(caller, REGISTER_WORKER, audited)
+            await self._audit.flush()
         return response
 
     async def register_at_leader(self, serialized: bytes) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
 import grpc
 
@@ -37,12 +38,14 @@ async def steered(
             raise InvalidRequest("no id")
         return pb.InvocationResponse(outcome=pb.InvocationResponse.DONE)
 
-    def audit(_: str, about: pb.SteerInvocationsRequest | pb.InvocationRequest, refusal: str = "") -> None:
-        audited.extend(about.ids if isinstance(about, pb.SteerInvocationsRequest) else [f"{about.id}: {refusal}"])
+    audit = SimpleNamespace(
+        done=lambda caller, method, about: audited.extend(about.ids),
+        failed=lambda caller, method, about, status, reason: audited.append(f"{about.id}: {reason}"),
+    )
 
     request = pb.SteerInvocationsRequest(method=method, ids=ids)
     async with asyncio.timeout(10):
-        answer = await steer_many(request, execute, partition_of, run_batch, audit)
+        answer = await steer_many(request, execute, partition_of, run_batch, audit, "ada")
     return list(answer.invocations), singly, audited
 
 

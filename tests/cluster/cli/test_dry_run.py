@@ -19,6 +19,8 @@ READ_ONLY = {
     *(("deployments", "list"), ("deployments", "describe")),
     *(("invocations", name) for name in ("list", "describe", "why", "replay", "check", "attach")),
     *(("log", name) for name in ("read", "tail", "find-tail")),
+    *(("jobs", name) for name in ("list", "describe", "wait", "items")),
+    ("audit",),
     ("limits", "list"),
     *(("schedules", name) for name in ("list", "describe", "next")),
     *(("services", name) for name in ("list", "describe", "openapi")),

@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
+from holdfast_cluster.admin.invocations.filter import Condition, InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocations.view import invocation_message, status_of, summarize_wait
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt
@@ -112,9 +112,8 @@ async def list_invocations(
                 )
             if row is None:
                 continue
-            attempt = None if invoker is None else invoker.attempt(row.id)
-            read = partial(_read_column, row, attempt)
-            if all(condition.holds(read) for condition in conditions):
+            if matches(conditions, row, invoker):
+                attempt = None if invoker is None else invoker.attempt(row.id)
                 found.append(invocation_message(row, position.partition, summarize_wait(row, storage), attempt))
         if rows:
             position = Position(position.partition, rows[-1][0] + b"\x00", position.running)
@@ -125,6 +124,12 @@ async def list_invocations(
             return admin_pb2.ListInvocationsResponse(invocations=found, next_page_token=position.token())
         await asyncio.sleep(0)
     return admin_pb2.ListInvocationsResponse(invocations=found)
+
+
+def matches(conditions: Sequence[Condition], row: Invocation, invoker: Invoker | None) -> bool:
+    """Return whether an invocation meets the conditions of a filter that has no ids."""
+    read = partial(_read_column, row, None if invoker is None else invoker.attempt(row.id))
+    return all(condition.holds(read) for condition in conditions)
 
 
 async def count_pinned(storages: Sequence[Storage], excluded: Set[bytes]) -> Counter[str]:
@@ -213,10 +218,17 @@ _COLUMNS: dict[str, Callable[[Invocation, Attempt | None], Any]] = {
     "scope": lambda row, _: split_scope(row.target.key or "")[0] or None,
     "pinned_deployment_id": lambda row, _: row.deployment or None,
     "status": lambda row, attempt: _STATUS_NAMES[status_of(row, attempt)].replace("_", "-"),
+    "completion_result": lambda row, _: completion_result(row),
     "created_at": lambda row, _: row.created_ms,
     "attributes": lambda row, _: {name: attribute_text(value) for name, value in row.attributes},
 }
-"""The columns of sys_invocation that the filter of a ListInvocationsRequest can refer to."""
+"""The columns of sys_invocation that the filter of a listing or a job can refer to."""
+
+
+def completion_result(row: Invocation) -> str | None:
+    if row.status is not Status.COMPLETED:
+        return None
+    return "success" if row.failure is None else "failure"
 
 
 def _read_column(row: Invocation, attempt: Attempt | None, column: str) -> Any:

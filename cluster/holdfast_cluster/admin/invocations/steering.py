@@ -13,11 +13,14 @@ import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
+from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
-from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.leader_requests import STATUSES, EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
@@ -27,6 +30,7 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Cancel,
     Command,
+    JobAction,
     Kill,
     PauseInvocation,
     Purge,
@@ -51,7 +55,7 @@ BATCH_WAIT_SECONDS = 0.2
 _SINGLE_METHODS = re.compile(r"(Cancel|Kill|Pause|Resume|Restart|Purge|PurgeJournalOf)Invocation")
 
 
-COMMANDS: Mapping[str, Callable[[bytes, int], Command]] = {
+COMMANDS: Mapping[str, Callable[[bytes, int], JobAction]] = {
     "CancelInvocation": Cancel,
     "KillInvocation": Kill,
     "PauseInvocation": PauseInvocation,
@@ -81,7 +85,7 @@ def _response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationRespon
     if reply.outcome is Outcome.APPENDED:
         return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
     if reply.outcome is not Outcome.DONE:
-        _refuse(reply, text, early)
+        raise refusal_of(reply, text, early)
     return pb.InvocationResponse(outcome=pb.InvocationResponse.DONE)
 
 
@@ -89,9 +93,14 @@ async def resume(
     partition: PartitionProcessor, catalog: Catalog, row: Invocation, request: pb.ResumeInvocationRequest
 ) -> pb.InvocationResponse:
     """Start an invocation's next attempt, optionally on another deployment. Raises AdminError."""
-    requested = request.deployment or KEEP
-    deployment = "" if requested == KEEP else _deployment(catalog, row, requested, INACTIVE_STATUSES)
-    return await steer(partition, request.id, lambda number: ResumeInvocation(row.id, deployment, number), TOO_EARLY)
+    command = resume_command(catalog, row, request.deployment)
+    return await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
+
+
+def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> ResumeInvocation:
+    """``deployment`` is as in the rpc's request. Raises Refused."""
+    is_kept = deployment in ("", KEEP)
+    return ResumeInvocation(row.id, "" if is_kept else _deployment(catalog, row, deployment, INACTIVE_STATUSES))
 
 
 async def restart(
@@ -102,20 +111,23 @@ async def restart(
     fresh_id: bytes,
     request: pb.RestartInvocationRequest,
 ) -> pb.RestartInvocationResponse:
-    """Run a completed invocation again with a new id. Raises AdminError.
+    """Run a completed invocation again with a new id. Raises AdminError."""
+    command = restart_command(storage, catalog, row, fresh_id, request.deployment, request.keep_through)
+    await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
+    return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(command.new_id))
+
+
+def restart_command(
+    storage: Storage, catalog: Catalog, row: Invocation, fresh_id: bytes, deployment: str, keep_through: int
+) -> RestartInvocation:
+    """``deployment`` and ``keep_through`` are as in the rpc's request. Raises Refused.
 
     If a part of the journal is copied, the default is the same deployment, because its code wrote that journal.
     """
-    deployment = _deployment(catalog, row, request.deployment or (KEEP if request.keep_through else LATEST), ENDED)
+    deployment_id = _deployment(catalog, row, deployment or (KEEP if keep_through else LATEST), ENDED)
     new_id = row.id[:PARTITION_KEY_BYTES] + fresh_id[PARTITION_KEY_BYTES:]
-    calls = tuple(_resolved(catalog, row, lost_calls(storage, row, request.keep_through)))
-    await steer(
-        partition,
-        request.id,
-        lambda number: RestartInvocation(row.id, new_id, request.keep_through, deployment, number, calls),
-        TOO_EARLY,
-    )
-    return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(new_id))
+    calls = tuple(_resolved(catalog, row, lost_calls(storage, row, keep_through)))
+    return RestartInvocation(row.id, new_id, keep_through, deployment_id, calls=calls)
 
 
 def _resolved(
@@ -137,7 +149,8 @@ async def steer_batch(
     Raises AdminError."""
     command_of = COMMANDS[request.method]
     ids = {text: decode_invocation_id(text) for text in request.ids}
-    later = later_waves(partition, invoker, request.method, ids.values(), request.wave)
+    rows = [row for row in map(partition.invocation, ids.values()) if row is not None] if request.wave else []
+    later = later_waves(partition, invoker, request.method, rows, request.wave)
     found = {text: pb.SteeredInvocation(later_wave=later[raw]) for text, raw in ids.items() if raw in later}
     due = {text: raw for text, raw in ids.items() if raw not in later}
     try:
@@ -158,14 +171,15 @@ async def steer_many(
     execute: Callable[[str, Any], Awaitable[Any]],
     partition_of: Callable[[str], int],
     run_batch: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
-    audit: Callable[..., None],
+    audit: AuditLog,
+    caller: str,
 ) -> pb.SteerInvocationsResponse:
     """Serve SteerInvocations. Raises InvalidRequest.
 
     Args:
         execute: Runs and audits the rpc with the given name, for one invocation.
         run_batch: Runs `steer_batch` on a partition's leader.
-        audit: Writes an audit entry.
+        caller: The caller's name for the audit log.
     """
     method, ids = request.method, request.ids
     if not _SINGLE_METHODS.fullmatch(method):
@@ -200,11 +214,12 @@ async def steer_many(
             postponed = {}  # The caller runs the later waves.
         found.update((each, answer) for each, answer in answers.items() if each not in postponed)
         remaining, wave = list(postponed), min(postponed.values(), default=0)
-    if done := [each for each, answer in found.items() if not answer.status and not answer.later_wave]:
-        audit(method, pb.SteerInvocationsRequest(ids=done))
+    done = [each for each, answer in found.items() if not answer.status and not answer.later_wave]
+    for start in range(0, len(done), BATCH_SIZE):  # A record of the audit table has room for that many ids.
+        audit.done(caller, method, pb.SteerInvocationsRequest(ids=done[start : start + BATCH_SIZE]))
     for each, answer in found.items():
         if answer.status:
-            audit(method, message(id=each), answer.message)
+            audit.failed(caller, method, message(id=each), STATUSES[answer.status], answer.message)
     rest = [each for each in unique if each not in found]
     found.update(zip(rest, await run_in_batches(rest, one), strict=True))
     return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
@@ -282,30 +297,32 @@ def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuse
         raise refused from error
 
 
-def _refuse(reply: Reply, text: str, early: int) -> NoReturn:
-    """Raise the AdminError for a reply that reports a failure. The arguments are those of `steer`."""
+def refusal_of(reply: Reply, text: str, early: int = 0) -> AdminError:
+    """Return the AdminError for a reply that reports a failure. The arguments are those of `steer`."""
     match reply.outcome:
         case Outcome.NOT_FOUND:
-            raise unknown_invocation(text)
+            return unknown_invocation(text)
         case Outcome.ALREADY_COMPLETED:
-            raise Refused(f"invocation {text} is completed already")
+            return Refused(f"invocation {text} is completed already")
         case Outcome.NOT_COMPLETED:
-            raise Refused(f"invocation {text} is not completed; cancel or kill it first")
+            return Refused(f"invocation {text} is not completed; cancel or kill it first")
         case Outcome.NOT_STARTED:
             refused = Refused(f"invocation {text} has not started yet; it can only be cancelled or killed")
             refused.http_status = early
-            raise refused
+            return refused
         case Outcome.RUNNING:
             refused = Refused(f"invocation {text} is running; pause it first to make it start another attempt")
             refused.http_status = ALREADY_RUNNING_STATUS
-            raise refused
+            return refused
         case Outcome.GONE:
             refused = Refused(f"the journal of invocation {text} is not stored: it has expired or was purged")
             refused.http_status = 410
-            raise refused
+            return refused
         case Outcome.INVALID:
             invalid = InvalidRequest(f"invocation {text}: {reply.detail}")
             invalid.http_status = 422 if reply.detail == WORKFLOW_REFUSED else 0
-            raise invalid
+            return invalid
+        case Outcome.CONFLICT:  # A job's leader has refused the action; see `RunJobItem`.
+            return Refused(reply.detail)
         case _:
             raise AssertionError(f"unexpected reply to an operator's command: {reply}")

@@ -17,7 +17,7 @@ runs a partition's handlers, a bounded number at a time.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from enum import IntEnum
 
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
@@ -47,14 +47,13 @@ class Wave(IntEnum):
 
 
 def later_waves(
-    partition: PartitionProcessor, invoker: Invoker | None, method: str, ids: Iterable[bytes], wave: int
+    partition: PartitionProcessor, invoker: Invoker | None, method: str, rows: Sequence[Invocation], wave: int
 ) -> dict[bytes, int]:
     """Return the wave of each invocation that must not be ended in ``wave`` yet, and freeze those that will be killed.
 
     Wave 0 means that the request has no waves."""
     if not wave or method not in ENDING_METHODS:
         return {}
-    rows = [row for row in map(partition.invocation, ids) if row is not None]
     waves = {row.id: _wave_of(row, None if invoker is None else invoker.attempt(row.id)) for row in rows}
     later = {invocation_id: int(own) for invocation_id, own in waves.items() if own > wave}
     if method == "KillInvocation":

@@ -50,15 +50,19 @@ def filter_options(function: F) -> F:
     return function
 
 
-def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
-    """Return the filter that the options of `filter_options` describe. Raises CommandFailed."""
-    parameters = [
+def filter_parameters(options: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the options of `filter_options` as the pairs of a name and a value that `InvocationFilter.parse` takes."""
+    return [
         (name, value if isinstance(value, str) else f"{round(value * 1000)}ms")
         for name in _OPTIONS
         for value in options[f"filter_{name}"]
     ]
+
+
+def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
+    """Return the filter that the options of `filter_options` describe. Raises CommandFailed."""
     try:
-        return InvocationFilter.parse(parameters, now_ms())
+        return InvocationFilter.parse(filter_parameters(options), now_ms())
     except InvalidFilter as error:
         raise CommandFailed(str(error), USAGE) from None
 

@@ -2,6 +2,9 @@
 
 A failure for one invocation, for example because it has completed or was purged, does not stop the others. All failures
 are reported at the end.
+
+A filter or a long list of ids becomes a job on the server, which the command follows. A few ids are sent directly,
+which needs only their own partitions. So are all ids during a rolling upgrade, when the cluster has no jobs yet.
 """
 
 from __future__ import annotations
@@ -9,16 +12,24 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 import click
 
-from holdfast_cluster.admin.invocations.filter import UNFINISHED, InvocationFilter
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.admin.invocations.filter import REPEATABLE, InvocationFilter
+from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
+from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import is_dry_run
+from holdfast_cluster.cli.common.options import F, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, printable
-from holdfast_cluster.cli.common.selection import check_names, matching_ids
+from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
+from holdfast_cluster.cli.invocations import jobs
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
 
 BATCH_SIZE = 400
 OUTSTANDING_MAX = 2
@@ -35,11 +46,11 @@ class Operation:
     """An operation on invocations: its RPC, its verb for messages, and the statuses that it applies to."""
 
     rpc: str
+    statuses: tuple[str, ...]
+    """The statuses that a filter without --status selects."""
     verb: str
     done: str
     """The past tense of `verb`."""
-    statuses: tuple[str, ...]
-    """The statuses that a filter without --status selects."""
     statuses_by_id: tuple[str, ...] = ()
     """Further statuses that are accepted for invocations named by id."""
     pending_effect: str = "ends when its handler has cleaned up"
@@ -48,19 +59,13 @@ class Operation:
     """Fields of the request other than the id."""
 
 
-CANCEL = Operation("CancelInvocation", "cancel", "cancelled", UNFINISHED)
-KILL = Operation("KillInvocation", "kill", "killed", UNFINISHED)
-PURGE = Operation("PurgeInvocation", "purge", "purged", ("completed",))
-PURGE_JOURNAL = Operation("PurgeJournalOfInvocation", "purge the journal of", "purged the journal of", ("completed",))
-PAUSE = Operation(
-    "PauseInvocation",
-    "pause",
-    "paused",
-    ("ready", "running", "backing_off", "suspended"),
-    pending_effect="pauses when it has to wait",
-)
-RESUME = Operation("ResumeInvocation", "resume", "resumed", ("paused",), ("backing_off", "suspended"))
-RESTART = Operation("RestartInvocation", "restart", "restarted", ("failed",), ("completed",))
+CANCEL = Operation(*ACTIONS["CANCEL"], "cancel", "cancelled")
+KILL = Operation(*ACTIONS["KILL"], "kill", "killed")
+PURGE = Operation(*ACTIONS["PURGE"], "purge", "purged")
+PURGE_JOURNAL = Operation(*ACTIONS["PURGE_JOURNAL"], "purge the journal of", "purged the journal of")
+PAUSE = Operation(*ACTIONS["PAUSE"], "pause", "paused", pending_effect="pauses when it has to wait")
+RESUME = Operation(*ACTIONS["RESUME"], "resume", "resumed", ("backing_off", "suspended"))
+RESTART = Operation(*ACTIONS["RESTART"], "restart", "restarted", ("completed",))
 
 
 @dataclass
@@ -76,24 +81,146 @@ class Tally:
     """The invocations that the node has left for a later wave, each with the number of that wave."""
 
 
+def job_options(function: F) -> F:
+    """Add ``--rate`` and ``--detach``, which `run` reads."""
+    function = click.option(
+        "--detach", is_flag=True, help="Print the job's id instead of waiting for it; see `holdfast jobs`."
+    )(function)
+    return click.option("--rate", metavar="RATE", help="Most invocations per time, like 50/s or 600/m.")(function)
+
+
 def run(
-    operation: Operation, ids: tuple[str, ...], selection: InvocationFilter, yes: bool, address: str, as_json: bool
+    operation: Operation, ids: tuple[str, ...], options: Mapping[str, Any], yes: bool, address: str, as_json: bool
 ) -> None:
-    """Apply the operation to the named or filtered invocations. Raise `CommandFailed` if it fails for any."""
+    """Apply the operation to the named or filtered invocations. Raise `CommandFailed` if it fails for any.
+
+    ``options`` has the values of `filter_options` and `job_options`."""
+    selection, dry_run = filter_of(options), is_dry_run()
     if bool(ids) == (selection != InvocationFilter()):
         raise CommandFailed(f"pass either the IDs of the invocations to {operation.verb}, or filters", USAGE)
+    _check_rate(options["rate"])
+    needs_job = options["detach"] or options["rate"] is not None
     with connect(address) as node:
-        dry_run = is_dry_run()
-        selected = list(dict.fromkeys(ids)) or _select(node, operation, selection, yes or dry_run, as_json)
+        selected: list[str] | None = list(dict.fromkeys(ids)) or None
+        previewed_ms = now_ms()
+        if selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
+            selected = _select(node, operation, selection, yes or dry_run, as_json)
         if dry_run:
-            refused = _refusals(node, operation, ids)
-            selected = [each for each in selected if each not in refused]
-            if selected or not refused:
-                _print_dry_run(operation, selected, as_json)
-            _raise_errors(list(refused.values()))
+            _report_dry_run(node, operation, ids, selected or [], as_json)
             return
-        tally = _run_waves(node, operation, selected)
+        if selected is None and options["detach"]:
+            check_names(node, selection)  # Nobody will see that the job has selected nothing.
+        job = None
+        if selected != [] and (not ids or needs_job or (len(ids) > BATCH_SIZE and _are_valid_for_job(ids))):
+            request = _job_request(operation, options, selected, previewed_ms, is_filtered=not ids)
+            job = _create_job(node, request, is_required=needs_job)
+        if job is not None and options["detach"]:
+            _print_job(job, as_json)
+            return
+        if job is not None:
+            tally = _follow_job(node, job, selected)
+            if not ids and tally == Tally():
+                check_names(node, selection)
+        else:
+            selected = _select(node, operation, selection, True, as_json) if selected is None else selected
+            tally = _run_waves(node, operation, selected)
     _report(operation, tally, as_json)
+
+
+def _check_rate(rate: str | None) -> None:
+    if rate is not None:
+        from holdfast_partition_processor.catalog.flow_rules import BadFlow, parse_rate
+
+        try:
+            parse_rate(rate)
+        except BadFlow as error:
+            raise CommandFailed(f"--rate: {error}", USAGE) from None
+
+
+def _are_valid_for_job(ids: tuple[str, ...]) -> bool:
+    """Return whether a job would accept the ids. Without a job, a malformed id does not stop the others."""
+    from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+
+    try:
+        return len([decode_invocation_id(each) for each in ids]) <= IDS_MAX
+    except MalformedIdentifier:
+        return False
+
+
+def _job_request(
+    operation: Operation, options: Mapping[str, Any], selected: list[str] | None, previewed_ms: int, is_filtered: bool
+) -> admin_pb2.CreateJobRequest:
+    """Build the request. It names the invocations that the operator has confirmed, unless they are too many."""
+    from holdfast_proto import admin_pb2
+
+    action = admin_pb2.Job.Action.Value(next(name for name, each in ACTIONS.items() if each.rpc == operation.rpc))
+    request = admin_pb2.CreateJobRequest(
+        action=action, rate=options["rate"], idempotency_key=uuid4().hex, **operation.fields
+    )
+    if selected is not None and (len(selected) <= IDS_MAX or not is_filtered):
+        request.ids.extend(selected)
+        return request
+    request.created_before_ms = 0 if selected is None else previewed_ms
+    for name, value in filter_parameters(options):
+        if name in REPEATABLE:
+            getattr(request.filter, name).append(value)
+        else:
+            setattr(request.filter, name, value)
+    return request
+
+
+def _create_job(node: Connection, request: admin_pb2.CreateJobRequest, is_required: bool) -> admin_pb2.Job | None:
+    """Create the job. Return None if it is not required, and some node runs a release without jobs."""
+    import grpc
+
+    try:
+        job: admin_pb2.Job = node.admin.CreateJob(request, timeout=REQUEST_SECONDS_MAX)
+    except grpc.RpcError as error:
+        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+            raise failure_of(error, node.address) from error
+        if is_required:
+            problem = "--rate and --detach need every node of the cluster on the current release"
+            raise CommandFailed(f"{problem}; nothing was changed", FAILED) from error
+        return None
+    return job
+
+
+def _print_job(job: admin_pb2.Job, as_json: bool) -> None:
+    if as_json:
+        print_json(document_of(job))
+    else:
+        click.echo(job.id)
+
+
+def _follow_job(node: Connection, created: admin_pb2.Job, selected: list[str] | None) -> Tally:
+    """Wait for a job, and return its results, in the order of ``selected`` if that is known."""
+    jobs.check_completed(jobs.follow(node, created.id))
+    order = {invocation_id: number for number, invocation_id in enumerate(selected or ())}
+    tally = Tally()
+    for item in sorted(jobs.items_of(node, created.id), key=lambda item: order.get(item.id, 0)):
+        if item.status:
+            tally.failed.append((item.id, _failure(node, item.status, item.message)))
+            continue
+        (tally.appended if item.appended else tally.done).append(item.id)
+        if item.new_id:
+            tally.new_ids[item.id] = item.new_id
+    return tally
+
+
+def _failure(node: Connection, status: int, message: str) -> CommandFailed:
+    import grpc
+
+    return failure_of_status(next(each for each in grpc.StatusCode if each.value[0] == status), message, node.address)
+
+
+def _report_dry_run(
+    node: Connection, operation: Operation, ids: tuple[str, ...], selected: list[str], as_json: bool
+) -> None:
+    refused = _refusals(node, operation, ids)
+    selected = [each for each in selected if each not in refused]
+    if selected or not refused:
+        _print_dry_run(operation, selected, as_json)
+    _raise_errors(list(refused.values()))
 
 
 def _print_dry_run(operation: Operation, selected: list[str], as_json: bool) -> None:
@@ -187,8 +314,7 @@ def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str
         return
     for invocation_id, result in zip(ids, results, strict=True):
         if result.status:
-            code = next(each for each in grpc.StatusCode if each.value[0] == result.status)
-            tally.failed.append((invocation_id, failure_of_status(code, result.message, node.address)))
+            tally.failed.append((invocation_id, _failure(node, result.status, result.message)))
         elif result.later_wave:
             tally.postponed[invocation_id] = result.later_wave
         else:

@@ -261,6 +261,7 @@ def signal(
 @invocations.command(short_help="Cancel invocations; handlers may clean up.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -275,12 +276,13 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
       holdfast invocations cancel inv_1...
       holdfast invocations cancel --service greeter --status suspended --yes
     """
-    bulk_actions.run(bulk_actions.CANCEL, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(bulk_actions.CANCEL, ids, filters, yes, address, as_json)
 
 
 @invocations.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -295,13 +297,14 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
       holdfast invocations kill inv_1...
       holdfast invocations kill --deployment dp_1b2c3d4e5f607182 --yes
     """
-    bulk_actions.run(bulk_actions.KILL, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(bulk_actions.KILL, ids, filters, yes, address, as_json)
 
 
 @invocations.command(short_help="Delete completed invocations early.")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option("--journal-only", is_flag=True, help="Keep the result, which still answers calls.")
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -318,12 +321,13 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
       holdfast invocations purge inv_1... --journal-only
     """
     operation = bulk_actions.PURGE_JOURNAL if journal_only else bulk_actions.PURGE
-    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(operation, ids, filters, yes, address, as_json)
 
 
 @invocations.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -339,7 +343,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
       holdfast invocations pause inv_1...
       holdfast invocations pause --service orders --status backing_off --yes
     """
-    bulk_actions.run(bulk_actions.PAUSE, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(bulk_actions.PAUSE, ids, filters, yes, address, as_json)
 
 
 @invocations.command(short_help="Start another attempt now.")
@@ -349,6 +353,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
     help="The deployment on which they continue: an id, latest, or keep (the current one).",
 )  # fmt: skip
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -365,7 +370,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
       holdfast invocations resume --service orders --on latest --yes
     """
     operation = replace(bulk_actions.RESUME, fields={"deployment": where})
-    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(operation, ids, filters, yes, address, as_json)
 
 
 @invocations.command(short_help="Run completed invocations again.")
@@ -379,6 +384,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     help="The deployment to use: an id, latest, or keep (the same). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
 @filter_options
+@bulk_actions.job_options
 @yes_option
 @dry_run_option
 @client_options
@@ -404,7 +410,7 @@ def restart(
       holdfast invocations restart --service orders --since 1h --yes
     """
     operation = replace(bulk_actions.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
-    bulk_actions.run(operation, ids, filter_of(filters), yes, address, as_json)
+    bulk_actions.run(operation, ids, filters, yes, address, as_json)
 
 
 def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:

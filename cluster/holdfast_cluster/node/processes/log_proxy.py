@@ -33,7 +33,8 @@ _TRANSPORT_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL, gr
 class LogProxy:
     def __init__(self, address: str) -> None:
         self._channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
-        self.service = GrpcService(SERVICE.full_name, LOG_PERMISSIONS, self._add_to)
+        # Process 0 audits the requests that are forwarded to it.
+        self.service = GrpcService(SERVICE.full_name, LOG_PERMISSIONS, self._add_to, unaudited=LOG_PERMISSIONS)
 
     async def close(self) -> None:
         await self._channel.close()

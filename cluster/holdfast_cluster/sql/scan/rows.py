@@ -24,9 +24,11 @@ import msgspec
 
 from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import describe, type_name
+from holdfast_cluster.admin.invocations.listing import completion_result
 from holdfast_cluster.admin.invocations.view import describe_wait, is_ready, log_lines
 from holdfast_cluster.sql.columns import Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES, STORED_STATUS
+from holdfast_cluster.sql.scan.admin_columns import AUDIT_COLUMNS, JOB_COLUMNS
 from holdfast_cluster.sql.scan.grouping import RowGrouper, row_type_for
 from holdfast_cluster.sql.scan.journal_json import full_json, future_json, lite_json, restate_error_code, waiting_json
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -279,6 +281,19 @@ def _schedules(
         yield (b"", sub), row
 
 
+def _whole_table(table: t.Table[Any], columns: Mapping[str, Callable[[bytes, Any], Any]]) -> SqlTable:
+    """Describe a table that has one group; see `admin_columns`."""
+
+    def read(name: str) -> Read:
+        is_time = name == "at" or name.endswith("_at")
+        return lambda _, row: time_text(columns[name](*row)) if is_time else columns[name](*row)
+
+    return SqlTable(
+        lambda part, _, start, __: (((b"", row[0]), row) for row in part.view.scan(table, b"", _sub(start))),
+        {name: read(name) for name in columns},
+    )
+
+
 def _limits(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
@@ -397,12 +412,6 @@ def _related(read: Callable[[Any], Value]) -> Read:
     return value
 
 
-def _result(_: PartitionView, row: Invocation) -> str | None:
-    if row.status is not Status.COMPLETED:
-        return None
-    return "success" if row.failure is None else "failure"
-
-
 def _failure(_: PartitionView, row: Invocation) -> str | None:
     return None if row.failure is None else f"[{row.failure.code}] {row.failure.message}"
 
@@ -487,7 +496,7 @@ _INVOCATION: dict[str, Read] = {
     "suspended_waiting_for_completions": _waiting_list("completions"),
     "suspended_waiting_for_signals": _waiting_list("signals"),
     "suspended_waiting_future_json": _waits_for,
-    "completion_result": _result,
+    "completion_result": lambda _, row: completion_result(row),
     "completion_failure": _failure,
     "attempt": lambda _, row: row.attempt,
     "waiting_for": lambda part, row: _document(describe_wait(row, part.view)),
@@ -753,6 +762,8 @@ ROWS: dict[str, SqlTable] = {
             "num_waiters": lambda _, row: row[1].waiting,
         },
     ),
+    "jobs": _whole_table(t.JOBS, JOB_COLUMNS),
+    "audit_log": _whole_table(t.AUDIT, AUDIT_COLUMNS),
     "schedules": SqlTable(
         _schedules,
         {

@@ -1,0 +1,98 @@
+"""The admin operation that lists the audit log, the newest records first. `AdminServicer` inherits it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter, check_not_empty
+from holdfast_cluster.admin.invocations.listing import ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
+from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.operations import operation
+from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_cluster.security.permissions import Permission
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
+from holdfast_proto import admin_pb2 as pb
+
+_EQUAL_FIELDS = ("caller", "operation", "service")
+
+
+async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
+    """Return the records of the caller's own requests, and those that name one of its services."""
+    page, caller = await call.run(request), call.caller
+    own = [
+        each for each in page.records if each.caller == caller.name or (each.service and caller.covers(each.service))
+    ]
+    return pb.ListAuditRecordsResponse(records=own, next_page_token=page.next_page_token)
+
+
+class AuditRpcs:
+    _node: AdminNode
+
+    @operation(Permission.READ, restriction=_own_records, leader_of=lambda *_: CATALOG_PARTITION, rest="GET /audit")
+    async def ListAuditRecords(self, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
+        """List the changes that operators have requested, the newest first."""
+        processor = self._node.processors[CATALOG_PARTITION]
+        storage, size = processor.storage, page_size(request.page_size)
+        is_wanted = _filter_of(request, processor.clock_ms())
+        first = next((_number(key) for key, _ in storage.scan(t.AUDIT, b"", b"", 1)), None)
+        if first is None:
+            return pb.ListAuditRecordsResponse()
+        number = min(_start_of(request.page_token), storage.get(t.META, b"", LAST_RECORD) or 0)
+        found: list[pb.AuditRecord] = []
+        for examined in range(1, ROWS_PER_PAGE_MAX + 1):
+            if number < first or len(found) == size:
+                break
+            record = storage.get(t.AUDIT, b"", number.to_bytes(8, "big"))
+            if record is not None and is_wanted(record):
+                found.append(_record_message(number, record))
+            number -= 1
+            if examined % ROWS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        return pb.ListAuditRecordsResponse(records=found, next_page_token=str(number) if number >= first else "")
+
+
+def _number(key: bytes) -> int:
+    return int.from_bytes(key, "big")
+
+
+def _start_of(token: str) -> int:
+    """Return the number of the newest record that a page may have. Raises InvalidRequest."""
+    if token and not (token.isascii() and token.isdigit() and len(token) < 20):
+        raise InvalidRequest(f"page_token {token[:40]!r} was not returned by ListAuditRecords")
+    return int(token) if token else 2**64
+
+
+def _filter_of(request: pb.ListAuditRecordsRequest, now_ms: int) -> Callable[[AuditRecord], bool]:
+    """Raises InvalidRequest."""
+    given = {field.name: value for field, value in request.ListFields()}
+    try:
+        for name in (*_EQUAL_FIELDS, "search"):
+            check_not_empty(name, given.get(name))
+        period = InvocationFilter.parse([(name, given[name]) for name in ("since", "until") if name in given], now_ms)
+    except InvalidFilter as error:
+        raise InvalidRequest(str(error)) from None
+    equal = [(name, given[name]) for name in (*_EQUAL_FIELDS, "outcome") if name in given]
+    search = request.search.lower()
+    return lambda record: (
+        all(getattr(record, name) == value for name, value in equal)
+        and all(condition.holds(lambda _: record.at_ms) for condition in period.conditions())
+        and (not search or search in f"{record.caller} {record.operation} {record.target} {record.detail}".lower())
+    )
+
+
+def _record_message(number: int, record: AuditRecord) -> pb.AuditRecord:
+    return pb.AuditRecord(
+        number=number,
+        at_ms=record.at_ms,
+        caller=record.caller,
+        node=record.node,
+        operation=record.operation,
+        target=record.target,
+        service=record.service,
+        outcome=pb.AuditRecord.Outcome.Value(record.outcome.name),
+        detail=record.detail,
+    )

@@ -1,0 +1,32 @@
+"""The actions that a job can apply, and the limits on its request.
+
+The command line imports this module when it starts, so it must not import gRPC or protobuf.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from holdfast_cluster.admin.invocations.filter import UNFINISHED
+
+IDS_MAX = 100_000
+"""Invocations that a job's request may name. They are stored in one log entry."""
+
+
+class Action(NamedTuple):
+    rpc: str
+    """The rpc that applies the action to one invocation."""
+    statuses: tuple[str, ...]
+    """The statuses that a filter without a status selects."""
+
+
+ACTIONS = {
+    "CANCEL": Action("CancelInvocation", UNFINISHED),
+    "KILL": Action("KillInvocation", UNFINISHED),
+    "PAUSE": Action("PauseInvocation", ("ready", "running", "backing_off", "suspended")),
+    "RESUME": Action("ResumeInvocation", ("paused",)),
+    "RESTART": Action("RestartInvocation", ("failed",)),
+    "PURGE": Action("PurgeInvocation", ("completed",)),
+    "PURGE_JOURNAL": Action("PurgeJournalOfInvocation", ("completed",)),
+}
+"""The actions by their names in ``Job.Action`` of admin.proto."""

@@ -44,6 +44,13 @@ def test_log_prints_one_json_object_per_row() -> None:
         assert 0 < row["p50_ms"] <= row["p99_ms"]
 
 
+def test_conversation_prints_its_costs_and_sizes() -> None:
+    rows, _ = run_benchmark("conversation --turns 12")
+    values = {row["what"]: row["value"] for row in rows}
+    assert list(values) == ["turn 10", "turn 12", "log", "written", "retained", "history", "streams"]
+    assert 0 < values["history"] < values["retained"] < values["log"] < values["written"]
+
+
 def test_log_failover_prints_its_row() -> None:
     ((row,), _) = run_benchmark("log_failover --kills 2")
     assert row.keys() == {"kills", "median_gap_ms", "max_gap_ms", "appends_per_s"}

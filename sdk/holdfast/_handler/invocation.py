@@ -43,7 +43,7 @@ class ActiveAttempt(Protocol):
         """Return the sender of its steps' progress, or None if it has ended. Raises RetryableError."""
         ...
 
-    def check_features(self, what: str) -> None:
+    def check_features(self, what: str, level: int = 1) -> None:
         """Raise RetryableError if some nodes are too old to do ``what``."""
         ...
 

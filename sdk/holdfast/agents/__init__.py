@@ -13,6 +13,7 @@ Each framework has a module in this package, whose function ``durable`` takes an
 In a handler, each model call and each tool call of the agent is a step. Anywhere else the agent runs as it did before.
 """
 
+from holdfast.agents._conversation import Conversation, RunningTurn, Turn, TurnPage
 from holdfast.agents._items import AgentItem, ApprovalDecided, ApprovalPending, Text, ToolEnded, ToolStarted
 from holdfast.agents._options import AgentOptions, ToolOptions
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision, TurnResult, TurnRunner
@@ -24,11 +25,15 @@ __all__ = [
     "ApprovalPending",
     "ApprovalRequest",
     "Approver",
+    "Conversation",
     "Decision",
+    "RunningTurn",
     "Text",
     "ToolEnded",
     "ToolOptions",
     "ToolStarted",
+    "Turn",
+    "TurnPage",
     "TurnResult",
     "TurnRunner",
 ]

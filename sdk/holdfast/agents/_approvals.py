@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from inspect import iscoroutinefunction
 from typing import Any
@@ -29,7 +29,9 @@ class _Response(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def request_approval(
-    ctx: Context, request: ApprovalRequest, on_item: Callable[[ApprovalPending | ApprovalDecided], object] | None = None
+    ctx: Context,
+    request: ApprovalRequest,
+    on_item: Callable[[ApprovalPending | ApprovalDecided], Awaitable[None]] | None = None,
 ) -> Decision:
     """Announce a request, and wait for the decision. ``on_item`` is handler code that sees each emitted item first.
 
@@ -42,7 +44,7 @@ async def request_approval(
 
     async def publish(item: ApprovalPending | ApprovalDecided) -> None:
         if on_item is not None:
-            on_item(item)
+            await on_item(item)
         await ctx.emit(item)
 
     while True:

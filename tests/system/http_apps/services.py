@@ -130,6 +130,17 @@ async def has_ticked(ctx: ObjectContext) -> bool:
     return await ctx.get("ticked", bool, False)
 
 
+@clock.handler
+async def laps(ctx: ObjectContext, count: int) -> list[int]:
+    """Read a list that takes several pages, and replay that read after the list was trimmed."""
+    times = ctx.state_list("laps", str)
+    times.extend(f"{number:01000}" for number in range(count))
+    before = await times.read()
+    times.keep_last(1)
+    await ctx.sleep(0.01)
+    return [int(text) for text in before + await times.read()]
+
+
 clock.schedule(tick["main"], every="1 s")
 
 

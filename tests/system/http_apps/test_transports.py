@@ -147,6 +147,10 @@ async def test_steps_under_a_limit_run_one_at_a_time_beside_a_retried_step(
     assert dict(found.attributes) == {"kind": "plain"}
 
 
+async def test_the_items_of_a_list_reach_the_app_and_its_replays(client: Client) -> None:
+    assert await client.call(services.laps["lists"], 700) == [*range(700), 699]
+
+
 async def test_a_step_gives_up_after_its_own_number_of_attempts(client: Client) -> None:
     with pytest.raises(TerminalError, match="failed 3 times"):
         await client.call(services.gives_up)

@@ -284,11 +284,9 @@ def _show_list(node: Connection, service: str, key: str, scope: str, name: str, 
         values = [value_of(item) for item in items]
         print_json({"service": service, "key": key, "name": name, "length": length, "items": values})
         return
-    numbered = enumerate(items, start - head.first)
-    print_table(
-        ["index>", "item"],
-        [[str(index), one_line(format_value(item), VALUE_CHARACTERS_MAX)] for index, item in numbered],
-    )
+    texts = (one_line(format_value(item), VALUE_CHARACTERS_MAX) for item in items)
+    rows = [[str(index), text] for index, text in enumerate(texts, start - head.first)]
+    print_table(["index>", "item"], rows, empty="the list is empty")
 
 
 def _show_value(entries: dict[str, bytes], lists: list[str], service: str, key: str, name: str, as_json: bool) -> None:

@@ -1,0 +1,257 @@
+"""A virtual object that holds one conversation with an agent for each key.
+
+The finished turns are a list in the key's state, so a turn stores only what it adds, however long the history is. The
+running turn and its pending approvals are values, which the shared handlers read. A turn that is killed can't record
+its end, so each turn queues a call that records it if necessary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Literal, Unpack
+
+import msgspec
+
+from holdfast import Cancelled, Keyed, ObjectContext, SharedContext, TerminalError, VirtualObject
+from holdfast.agents._approvals import request_approval
+from holdfast.agents._items import ApprovalDecided, ApprovalPending
+from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
+from holdfast.errors import DefinitionError
+from holdfast.handler import HandlerOptions
+
+PAGE_TURNS_MAX = 200
+STREAM_RETENTION = "10m"
+"""The default for turns. The stream of an answer is ten times its size, and `messages` has the answer afterwards."""
+STOPPED_CODE = Cancelled().code
+"""The code with which a cancelled or killed invocation ends."""
+_TURNS, _RUNNING, _APPROVALS = "turns", "running", "approvals"
+
+
+class Turn(msgspec.Struct, frozen=True):
+    """A turn that has ended."""
+
+    id: str
+    """The id of the turn's invocation."""
+    message: str
+    status: Literal["answered", "failed", "stopped"]
+    output: Any = None
+    """The agent's answer."""
+    error: str = ""
+    items: list[Any] = []
+    """The turn's messages in the framework's format, as later turns receive them. Empty unless it was answered."""
+
+
+class TurnPage(msgspec.Struct, frozen=True):
+    """Consecutive turns of a conversation, oldest first."""
+
+    turns: list[Turn]
+    start: int
+    """The number of earlier turns. Pass it as ``before`` to get the previous page."""
+    total: int
+
+
+class RunningTurn(msgspec.Struct, frozen=True):
+    """The turn on which the agent is working."""
+
+    id: str
+    """The id of the turn's invocation, whose stream has the agent's progress."""
+    message: str
+
+
+class _TurnSerde:
+    """JSON that keeps the order of keys, unlike the default, because the model sees that order."""
+
+    content_type = "application/json"
+
+    def serialize(self, value: Turn) -> bytes:
+        return msgspec.json.encode(value)
+
+    def deserialize(self, data: bytes) -> Turn:
+        return msgspec.json.decode(data, type=Turn)
+
+
+_TURN: Any = _TurnSerde()
+
+
+class Conversation(VirtualObject):
+    """Conversations with an agent: each key has its own history, and runs one turn at a time::
+
+        chat = Conversation("chat", durable(agent), window=50)
+
+        answer = await client.call(chat.say["ada"], "Where is my order?")
+
+    With ``window``, the agent receives only that many of the latest turns; all are stored. The options ``private`` and
+    ``interceptors`` apply to all handlers that clients call, and the other options to `say`.
+    """
+
+    say: Keyed[[str], Any]
+    """Run a turn with a message, after the earlier turns of the key, and return the agent's answer."""
+    running: Keyed[[], RunningTurn | None]
+    """Return the running turn, if there is one."""
+    stop: Keyed[[], RunningTurn | None]
+    """Cancel the running turn, and return it. Turns that wait behind it still run."""
+    approvals: Keyed[[], list[ApprovalPending]]
+    """List the requests for which the running turn awaits a decision."""
+    decide: Keyed[..., None]
+    """Answer one of the `approvals`; the arguments are its ``id`` and the fields of a `Decision`."""
+    messages: Keyed[..., TurnPage]
+    """Return the latest ``limit`` turns that have ended, or those among the first ``before`` turns."""
+    clear: Keyed[[], None]
+    """Delete the key's history, after the turns that were started earlier."""
+
+    def __init__(
+        self,
+        name: str,
+        agent: TurnRunner,
+        *,
+        window: int | None = None,
+        documentation: str = "",
+        **options: Unpack[HandlerOptions],
+    ) -> None:
+        if not callable(getattr(agent, "run_turn", None)):
+            raise DefinitionError(
+                f"{name}: a conversation needs an agent with a method run_turn, such as durable(agent), "
+                f"got {type(agent).__name__}"
+            )
+        if window is not None and (type(window) is not int or window < 0):
+            raise DefinitionError(f"{name}: window must be a number of turns, 0 or more, got {window!r}")
+        super().__init__(name, documentation=documentation)
+        access: Any = {option: value for option, value in options.items() if option in ("private", "interceptors")}
+
+        def shared(function: Callable[..., Any], **more: Any) -> Any:
+            return self.shared(name=function.__name__.removeprefix("_"), **access, **more)(function)
+
+        async def say(ctx: ObjectContext, message: str) -> Any:
+            """Send a message to the agent, and return its answer."""
+            await _record_interrupted(ctx)
+            ctx.send(watch[ctx.key])
+            return await _run_turn(ctx, agent, window, message)
+
+        @self.shared(private=True, journal_retention=0)
+        async def watch(ctx: SharedContext) -> None:
+            """Queue `record_interrupted` behind the turn. If the turn sent that itself, a kill would end both."""
+            ctx.send(record[ctx.key])
+
+        record = self.handler(name="record_interrupted", private=True, journal_retention=0)(_record_interrupted)
+        options.setdefault("stream_retention", STREAM_RETENTION)
+        self.say = self.handler(**options)(say)
+        self.clear = self.handler(name="clear", **access)(_clear)
+        self.stop, self.decide = shared(_stop), shared(_decide)
+        # Clients poll these, and each retained journal would hold a copy of the response.
+        self.running, self.approvals, self.messages = (
+            shared(function, journal_retention=0) for function in (_running, _approvals, _messages)
+        )
+
+
+# ---------------------------------------------------------------- exclusive handlers
+
+
+async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, message: str) -> Any:
+    turns = ctx.state_list(_TURNS, _TURN)
+    ctx.set(_RUNNING, RunningTurn(ctx.id, message))
+    try:
+        earlier: list[Turn] = await (turns.read() if window is None else turns.last(window))
+        history = [item for turn in earlier for item in turn.items]
+        result = await agent.run_turn(ctx, history, message, partial(_approve, ctx, {}))
+        _record(ctx, Turn(ctx.id, message, "answered", result.output, items=list(result.items)))
+    except Cancelled as error:
+        _record(ctx, Turn(ctx.id, message, "stopped", error=error.message))
+        raise
+    except TerminalError as error:
+        _record(ctx, Turn(ctx.id, message, "failed", error=error.message))
+        raise
+    return result.output
+
+
+async def _approve(ctx: ObjectContext, pending: dict[str, ApprovalPending], request: ApprovalRequest) -> Decision:
+    """Wait for a decision. ``pending`` has the open requests of the turn, by id, and is mirrored in the state."""
+    asked: ApprovalPending | None = None
+
+    async def store(item: ApprovalPending | ApprovalDecided) -> None:
+        nonlocal asked
+        if isinstance(item, ApprovalPending):
+            asked = pending[item.id] = item
+        else:
+            del pending[item.id]
+        ctx.set(_APPROVALS, list(pending.values()))
+        # A read completes after the write is stored, so a client that sees the item on the stream can decide at once.
+        await ctx.state_list(_TURNS, _TURN).length()
+
+    try:
+        return await request_approval(ctx, request, store)
+    except (Exception, asyncio.CancelledError):
+        if asked is not None and pending.pop(asked.id, None) is not None:
+            ctx.set(_APPROVALS, list(pending.values()))
+        raise
+
+
+def _record(ctx: ObjectContext, turn: Turn) -> None:
+    ctx.state_list(_TURNS, _TURN).append(turn, may_differ=True)
+    ctx.clear(_RUNNING)
+    ctx.clear(_APPROVALS)
+
+
+async def _record_interrupted(ctx: ObjectContext) -> None:
+    """Record the previous turn if it has ended without doing so, as when it was killed."""
+    turn = await ctx.get(_RUNNING, RunningTurn)
+    if turn is None:
+        return
+    try:
+        await ctx.output(turn.id, bytes)
+        failure = TerminalError("the turn was interrupted, and its result has expired")
+    except Cancelled:
+        raise
+    except TerminalError as error:
+        failure = error
+    status: Literal["failed", "stopped"] = "stopped" if failure.code == STOPPED_CODE else "failed"
+    _record(ctx, Turn(turn.id, turn.message, status, error=failure.message))
+
+
+async def _clear(ctx: ObjectContext) -> None:
+    """Delete the history of the conversation."""
+    for name in (_RUNNING, _APPROVALS):
+        ctx.clear(name)
+    ctx.state_list(_TURNS, _TURN).clear()
+
+
+# ---------------------------------------------------------------- shared handlers
+
+
+async def _running(ctx: SharedContext) -> RunningTurn | None:
+    """Return the turn on which the agent is working, if there is one."""
+    return await ctx.get(_RUNNING, RunningTurn)
+
+
+async def _stop(ctx: SharedContext) -> RunningTurn | None:
+    """Cancel the running turn, if there is one, and return it."""
+    turn = await _running(ctx)
+    if turn is not None:
+        ctx.cancel(turn.id)
+    return turn
+
+
+async def _approvals(ctx: SharedContext) -> list[ApprovalPending]:
+    """List the requests for which the running turn awaits a decision."""
+    return await ctx.get(_APPROVALS, list[ApprovalPending]) or []
+
+
+async def _decide(ctx: SharedContext, id: str, approved: bool, reason: str = "", value: Any = None) -> None:
+    """Approve or refuse a pending request."""
+    if all(request.id != id for request in await _approvals(ctx)):
+        raise TerminalError(f"no approval {id[:80]!r} is pending in this conversation", code=404)
+    ctx.resolve_awakeable(id, Decision(approved, reason, value))
+
+
+async def _messages(ctx: SharedContext, before: int | None = None, limit: int = 20) -> TurnPage:
+    """Return the latest turns that have ended, or the latest among the first `before` turns."""
+    if not 1 <= limit <= PAGE_TURNS_MAX:
+        raise TerminalError(f"limit must be from 1 to {PAGE_TURNS_MAX}, got {limit}", code=400)
+    if before is not None and before < 0:
+        raise TerminalError(f"before must not be negative, got {before}", code=400)
+    turns = ctx.state_list(_TURNS, _TURN)
+    total = await turns.length()
+    end = total if before is None else min(before, total)
+    start = max(0, end - limit)
+    return TurnPage(await turns.read(start, end), start, total)

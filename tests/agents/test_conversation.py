@@ -1,0 +1,215 @@
+"""The conversation object, with an agent that needs no framework. The engine replays it after every await."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from benchmarks.apps.conversation import PlainAgent
+from benchmarks.conversation import table_bytes
+from holdfast import DefinitionError, Interceptor, Limit, TerminalError
+from holdfast.agents import (
+    AgentItem,
+    ApprovalPending,
+    ApprovalRequest,
+    Conversation,
+    RunningTurn,
+    TurnResult,
+)
+from holdfast.testing import Engine
+from holdfast_partition_processor.model.command import Kill
+from holdfast_proto.identifiers import decode_invocation_id
+from tests.sdk.testing.test_codec import Scrambled
+
+
+class Parrot:
+    """Answers with the messages of its history. Some messages make it fail, or ask for approvals first."""
+
+    async def run_turn(self, ctx, history, message, approve):
+        assert all(list(item) == ["said", "at"] for item in history), "the order of keys is preserved"
+        output = [item["said"] for item in history]
+        if message == "fail":
+            raise TerminalError("no such model", code=404)
+        if message == "unserialisable":
+            output = object()
+        if message.startswith("use "):
+            asked = (approve(ApprovalRequest(tool, {"n": 1})) for tool in message.split()[1:])
+            output = [[each.approved, each.reason, each.value] for each in await asyncio.gather(*asked)]
+        if message == "impatient":
+            await asyncio.wait([task := asyncio.ensure_future(approve(ApprovalRequest("pay")))], timeout=60)
+            task.cancel()
+            await ctx.sleep("1d")
+        if message == "wait for an event":
+            await asyncio.gather(asyncio.Event().wait(), ctx.sleep("1d"), return_exceptions=True)
+        return TurnResult(output, [{"said": message, "at": time.perf_counter_ns()}])
+
+
+chat = Conversation("chat", Parrot())
+
+
+async def statuses(engine, key="ada"):
+    return [(turn.message, turn.status) for turn in (await engine.call(chat.messages[key])).turns]
+
+
+async def start(engine, message, key="ada"):
+    turn = await engine.send(chat.say[key], message)
+    await engine.settle()
+    return turn
+
+
+@pytest.mark.parametrize("codec", [None, Scrambled()])
+async def test_each_key_has_its_own_history_until_it_is_cleared(codec):
+    async with Engine([chat], codec=codec) as engine:
+        answers = await asyncio.gather(*(engine.call(chat.say["ada"], message) for message in "abc"))
+        assert answers == [[], ["a"], ["a", "b"]]
+        assert await engine.call(chat.say["bob"], "x") == []
+        await engine.call(chat.clear["ada"])
+        assert await engine.call(chat.say["ada"], "d") == []
+        assert await engine.call(chat.say["bob"], "y") == ["x"]
+
+
+@pytest.mark.parametrize(("window", "seen"), [(0, []), (2, ["b", "c"])])
+async def test_a_window_limits_what_the_agent_sees_but_not_what_is_stored(window, seen):
+    short = Conversation("short", Parrot(), window=window)
+    async with Engine([short]) as engine:
+        assert [await engine.call(short.say["k"], message) for message in "abcd"][-1] == seen
+        assert (await engine.call(short.messages["k"])).total == 4
+
+
+async def test_messages_are_paged_from_the_latest_backwards():
+    async with Engine([chat]) as engine:
+        assert (await engine.call(chat.messages["ada"])).turns == []
+        for message in "abcde":
+            await engine.call(chat.say["ada"], message)
+        pages, before = [], None
+        while before != 0:
+            page = await engine.call(chat.messages["ada"], before=before, limit=2)
+            pages.append(("".join(turn.message for turn in page.turns), page.total))
+            before = page.start
+        assert pages == [("de", 5), ("bc", 5), ("a", 5)]
+        assert (await engine.call(chat.messages["ada"], before=99, limit=1)).turns[0].output == list("abcd")
+        for arguments in ({"limit": 0}, {"limit": 201}, {"before": -1}):
+            with pytest.raises(TerminalError, match=next(iter(arguments))) as refused:
+                await engine.call(chat.messages["ada"], **arguments)
+            assert refused.value.code == 400
+
+
+async def test_approvals_are_listed_and_decided_while_the_turn_waits_and_the_next_one_queues():
+    async with Engine([chat]) as engine:
+        turn, queued = await start(engine, "use pay mail"), await start(engine, "next")
+        await engine.advance("3d")
+        await engine.crash("app")
+        assert await engine.call(chat.running["ada"]) == RunningTurn(turn.id, "use pay mail")
+        pay, mail = await engine.call(chat.approvals["ada"])
+        assert (pay.tool, pay.arguments, mail.tool) == ("pay", {"n": 1}, "mail")
+        with pytest.raises(TerminalError, match="no approval"):
+            await engine.call(chat.decide["bob"], pay.id, True)
+        await engine.call(chat.decide["ada"], mail.id, False, reason="not today")
+        await engine.settle()
+        assert await engine.call(chat.approvals["ada"]) == [pay]
+        with pytest.raises(TerminalError, match="no approval") as refused:
+            await engine.call(chat.decide["ada"], mail.id, True)
+        assert refused.value.code == 404
+        await engine.call(chat.decide["ada"], pay.id, True, value=7)
+        assert await turn.result() == [[True, "", 7], [False, "not today", None]]
+        assert await queued.result() == ["use pay mail"]
+        assert [await engine.call(each["ada"]) for each in (chat.running, chat.approvals)] == [None, []]
+
+
+async def test_a_client_follows_the_running_turn_and_decides_as_soon_as_it_is_asked():
+    async with Engine([chat], replay="never") as engine:
+        await start(engine, "use pay")
+        turn = engine.invocation((await engine.call(chat.running["ada"])).id)
+        async for item in turn.stream(AgentItem):
+            if isinstance(item, ApprovalPending):
+                await engine.call(chat.decide["ada"], item.id, True)
+        assert await turn.result() == [[True, "", None]]
+
+
+async def test_a_request_that_the_agent_abandons_is_not_pending():
+    async with Engine([chat]) as engine:
+        await start(engine, "impatient")
+        assert len(await engine.call(chat.approvals["ada"])) == 1
+        await engine.advance("2m")
+        assert await engine.call(chat.approvals["ada"]) == []
+
+
+@pytest.mark.parametrize("message", ["use pay", "wait for an event"])
+async def test_a_stopped_turn_is_recorded_but_hidden_from_the_agent(message):
+    async with Engine([chat]) as engine:
+        assert await engine.call(chat.stop["ada"]) is None
+        await engine.call(chat.say["ada"], "a")
+        turn, queued = await start(engine, message), await start(engine, "b")
+        assert (await engine.call(chat.stop["ada"])).id == turn.id
+        with pytest.raises(TerminalError, match="cancelled"):
+            await turn.result()
+        assert await queued.result() == ["a"]
+        assert await statuses(engine) == [("a", "answered"), (message, "stopped"), ("b", "answered")]
+        assert await engine.call(chat.approvals["ada"]) == []
+
+
+@pytest.mark.parametrize(("message", "error"), [("fail", "no such model"), ("unserialisable", "can't be serialised")])
+async def test_a_failed_turn_is_recorded_with_its_error(message, error):
+    async with Engine([chat]) as engine:
+        with pytest.raises(TerminalError, match=error):
+            await engine.call(chat.say["ada"], message)
+        [turn] = (await engine.call(chat.messages["ada"])).turns
+        assert (turn.status, error in turn.error) == ("failed", True)
+        assert await engine.call(chat.say["ada"], "a") == []
+
+
+async def test_a_killed_turn_is_recorded_without_a_further_message():
+    async with Engine([chat]) as engine:
+        turn, node = await start(engine, "use pay"), engine._driver.node
+        node.process.run(lambda: node._processor.submit(Kill(decode_invocation_id(turn.id))))
+        await engine.settle()
+        assert await statuses(engine) == [("use pay", "stopped")]
+        assert [await engine.call(each["ada"]) for each in (chat.running, chat.approvals)] == [None, []]
+
+
+async def test_a_limit_holds_only_for_turns_and_an_interceptor_for_every_client_call():
+    seen = []
+
+    class Recorder(Interceptor):
+        async def handler(self, ctx, call, proceed):
+            seen.append(call.handler)
+            return await proceed()
+
+    limited = Conversation("limited", Parrot(), limit=Limit(1), interceptors=[Recorder()])
+    async with Engine([limited]) as engine:
+        await engine.send(limited.say["k"], "use pay")
+        await engine.settle()
+        assert await engine.call(limited.stop["k"]) is not None
+        await engine.settle()
+    assert set(seen) == {"say", "stop"}
+
+
+@pytest.mark.parametrize(
+    ("agent", "options", "problem"),
+    [(object(), {}, "durable"), (Parrot(), {"window": -1}, "window"), (Parrot(), {"widow": 1}, "unknown option")],
+)
+def test_a_wrong_definition_is_refused(agent, options, problem):
+    with pytest.raises(DefinitionError, match=problem):
+        Conversation("chat", agent, **options)
+
+
+async def test_200_turns_that_read_the_whole_history_retain_under_3_mb_and_each_adds_the_same(monkeypatch):
+    monkeypatch.setattr("benchmarks.apps.conversation.WORDS", ["lorem " * 167])
+    verbose = Conversation("verbose", PlainAgent())
+    async with Engine([verbose], replay="never") as engine:
+        storage = engine._driver.node.storage
+
+        async def retained():
+            await engine.advance("1h")  # The streams of tokens expire, but not the journals.
+            return sum(table_bytes(storage).values())
+
+        sizes = {}
+        for number in range(1, 201):
+            answer = await engine.call(verbose.say["k"], f"question {number:03}")
+            assert int(answer.split()[0]) == 2 * (number - 1)
+            if number in (9, 10, 199, 200):
+                sizes[number] = await retained()
+    assert 475_000 < sizes[200] < 3_000_000
+    assert sizes[200] - sizes[199] < sizes[10] - sizes[9] + 100

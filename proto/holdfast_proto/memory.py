@@ -20,6 +20,9 @@ RETAINED_BYTES_MAX = 16 * 1024 * 1024
 MAPPED_BYTES_MIN = 8 * 1024 * 1024
 """Larger allocations are mapped separately, and returned to the kernel as soon as they are freed."""
 RELEASE_INTERVAL_SECONDS = 3.0
+BUSY_RELEASE_INTERVAL_SECONDS = 60.0
+"""A busy process would need the released pages again at once, and pay a page fault for each."""
+BUSY_CPU_SHARE = 0.25
 RELEASE_TIME_SHARE_MAX = 0.005
 """Releasing blocks the event loop. Where the heap is so large that it takes long, it is done less often."""
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
@@ -36,16 +39,21 @@ def keep_freed_memory() -> None:
 
 
 def release_freed_memory_periodically(loop: asyncio.AbstractEventLoop) -> None:
-    """Return free pages of the heap to the kernel every few seconds, for as long as ``loop`` runs."""
+    """Return free pages of the heap to the kernel every few seconds, or every minute while ``loop`` is busy."""
     malloc_trim = _allocator_function("malloc_trim")
 
-    def release() -> None:
+    def schedule(seconds: float, released_at: float) -> None:
+        loop.call_later(seconds, check, time.thread_time() + BUSY_CPU_SHARE * seconds, released_at)
+
+    def check(busy_cpu_seconds: float, released_at: float) -> None:
         started = time.thread_time()
-        malloc_trim(RETAINED_BYTES_MAX)
-        loop.call_later(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - started) / RELEASE_TIME_SHARE_MAX), release)
+        if started < busy_cpu_seconds or loop.time() >= released_at + BUSY_RELEASE_INTERVAL_SECONDS:
+            malloc_trim(RETAINED_BYTES_MAX)
+            released_at = loop.time()
+        schedule(max(RELEASE_INTERVAL_SECONDS, (time.thread_time() - started) / RELEASE_TIME_SHARE_MAX), released_at)
 
     if malloc_trim is not None:
-        loop.call_later(RELEASE_INTERVAL_SECONDS, release)
+        schedule(RELEASE_INTERVAL_SECONDS, loop.time())
 
 
 def _allocator_function(name: str) -> Any:

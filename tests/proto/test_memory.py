@@ -1,7 +1,10 @@
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
+
+from holdfast_proto import memory
 
 PROGRAM = """
 import resource
@@ -29,7 +32,7 @@ FRAGMENTED = """
 import asyncio
 from holdfast_proto import memory
 memory.keep_freed_memory()
-memory.RELEASE_INTERVAL_SECONDS = 0
+memory.RELEASE_INTERVAL_SECONDS = memory.BUSY_RELEASE_INTERVAL_SECONDS = 0
 resident = lambda: int(open("/proc/self/statm").read().split()[1])
 async def main():
     before = resident()
@@ -47,3 +50,33 @@ asyncio.run(main())
 def test_freed_memory_below_a_live_allocation_goes_back_to_the_kernel():
     kept = subprocess.run([sys.executable, "-c", FRAGMENTED], capture_output=True, text=True, check=True, env={})
     assert float(kept.stdout) < 0.3
+
+
+class SteppedLoop:
+    """An event loop and a thread clock that a test advances by one timer at a time."""
+
+    def __init__(self):
+        self.now = self.cpu_seconds = 0.0
+
+    def time(self):
+        return self.now
+
+    def call_later(self, seconds, *call):
+        self.timer = seconds, call
+
+    def advance(self, cpu_share):
+        seconds, (callback, *args) = self.timer
+        self.now += seconds
+        self.cpu_seconds += cpu_share * seconds
+        callback(*args)
+
+
+def test_a_busy_process_releases_memory_every_minute_and_at_once_when_it_becomes_idle(monkeypatch):
+    loop, released_at = SteppedLoop(), []
+    monkeypatch.setattr(memory, "time", SimpleNamespace(thread_time=lambda: loop.cpu_seconds))
+    monkeypatch.setattr(memory, "_allocator_function", lambda name: lambda retained: released_at.append(loop.now))
+    memory.release_freed_memory_periodically(loop)
+    while loop.now < 90:
+        loop.advance(cpu_share=0.9)
+    loop.advance(cpu_share=0.01)
+    assert released_at == [60, 93]

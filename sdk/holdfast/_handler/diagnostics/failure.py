@@ -12,6 +12,7 @@ import sys
 import time
 import traceback
 from difflib import get_close_matches
+from types import CodeType, TracebackType
 from typing import cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
@@ -47,6 +48,7 @@ PLACES_MAX = 1_000
 TRACEBACK_INTERVAL_SECONDS = 600.0
 """A recurring failure is logged with its traceback at most this often."""
 
+_stacks: dict[tuple[tuple[str, CodeType, int], ...], str] = {}
 _NOT_AWAITED = re.compile(r"""\b(AsyncFuture|BlockingFuture)\b|['"]coroutine['"]""")
 """Matches Python's own errors about an unsupported operation on a future or coroutine."""
 _MISUSE_TYPES = {TypeError, ValueError, BadQuantity}
@@ -151,7 +153,7 @@ def error_message(
     message = pb.ErrorMessage(
         code=FAILED,
         message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
-        stacktrace=utf8_safe("".join(traceback.format_exception(error))[-STACKTRACE_CHARACTERS_MAX:]),
+        stacktrace=utf8_safe(format_traceback(error)[-STACKTRACE_CHARACTERS_MAX:]),
         next_retry_delay=retry_ms,
     )
     if isinstance(error, RetryableError):
@@ -172,8 +174,28 @@ def error_message(
 
 def raised_at(error: BaseException) -> bytes:
     """Encode the location and traceback that are appended to a failed Output, for inspection of the journal."""
-    trace = utf8_safe("".join(traceback.format_exception(error))[-FINAL_STACKTRACE_CHARACTERS_MAX:])
+    trace = utf8_safe(format_traceback(error)[-FINAL_STACKTRACE_CHARACTERS_MAX:])
     return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=trace).SerializeToString()
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an error as Python does. Stacks are cached: in an outage every call fails in the same place, and
+    formatting one takes as long as several steps."""
+    is_chained = error.__cause__ is not None or error.__context__ is not None
+    if is_chained or error.__traceback__ is None or isinstance(error, BaseExceptionGroup | NameError | AttributeError):
+        return "".join(traceback.format_exception(error))  # The last two get suggestions from their frames.
+    places: list[tuple[str, CodeType, int]] = []
+    trace: TracebackType | None = error.__traceback__
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        places.append((code.co_filename, code, trace.tb_lasti))  # Equal code objects can be from different files.
+        trace = trace.tb_next
+    stack = _stacks.get(key := tuple(places))
+    if stack is None:
+        if len(_stacks) >= PLACES_MAX:
+            _stacks.clear()
+        stack = _stacks[key] = "".join(traceback.format_tb(error.__traceback__))
+    return "".join(["Traceback (most recent call last):\n", stack, *traceback.format_exception_only(error)])
 
 
 def summarize_error(error: BaseException) -> str:

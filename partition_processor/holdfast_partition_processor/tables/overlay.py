@@ -59,22 +59,19 @@ class Overlay:
         self.bytes = 0
         self.last_invocation = last_invocation
         """The highest sub of INVOCATIONS in this or a lower layer. New ids mostly sort higher, so need no lookup."""
-        self._orders: dict[tuple[str, bytes], _Order] = {}  # For large groups that have been scanned.
+        self._orders: dict[str, dict[bytes, _Order]] = {name: {} for name in tables}
+        """By table, the order of each large group that has been scanned."""
 
     def put(self, table: Table[Any], group: bytes, sub: bytes, row: Any) -> None:
         """Store a row. Each invocation calls this a dozen times, so the common row types are sized inline."""
-        groups = self.tables[table.name]
-        rows = groups.get(group)
+        rows = self.tables[table.name].get(group)
         if rows is None:
-            groups[group] = {sub: row}
-            before = MISSING
-        else:
-            before = rows.get(sub, MISSING)
-            rows[sub] = row
-            if self._orders and (order := self._orders.get((table.name, group))) is not None:
-                order.put(sub, row, is_new=before is MISSING)
+            rows = self.tables[table.name][group] = {}
+        elif len(rows) > SMALL_GROUP_ROWS and (order := self._orders[table.name].get(group)) is not None:
+            order.put(sub, row, is_new=sub not in rows)
         kind = type(row)
-        if before is not MISSING:
+        if sub in rows:
+            before = rows[sub]
             if kind is not type(before):
                 self.bytes += approximate_bytes(row) - approximate_bytes(before)
                 if kind is Invocation and sub > self.last_invocation:
@@ -95,6 +92,7 @@ class Overlay:
                 self.last_invocation = sub
         else:
             self.bytes += ROW_BYTES + approximate_bytes(row)
+        rows[sub] = row
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         assert not table.is_chunked, "its groups are deleted as a whole"
@@ -108,7 +106,7 @@ class Overlay:
             self.bytes += ROW_BYTES
             dropped.add(group)
         groups[group] = {}
-        self._orders.pop((table.name, group), None)
+        self._orders[table.name].pop(group, None)
 
     def is_empty(self) -> bool:
         return not any(self.tables.values())
@@ -127,21 +125,21 @@ class Overlay:
         if len(rows) <= SMALL_GROUP_ROWS:
             keys, first = sorted([sub for sub in rows if sub >= start]), 0
         else:
-            order = self._orders.get((table, group))
+            order = self._orders[table].get(group)
             if order is None:
-                order = self._orders[table, group] = _Order(rows)
+                order = self._orders[table][group] = _Order(rows)
             keys = order.sorted()
             first = bisect_left(keys, start)
         return keys[first : first + count], first + count < len(keys)
 
     def live_floor(self, table: str, group: bytes) -> bytes:
         """Return a lower bound for the subs of the group's live rows, in this and all lower layers."""
-        order = self._orders.get((table, group))
+        order = self._orders[table].get(group)
         return b"" if order is None else order.floor
 
     def raise_live_floor(self, table: str, group: bytes, sub: bytes) -> None:
         """Raise the bound of `live_floor`, after a scan found no live row before ``sub``."""
-        order = self._orders.get((table, group))
+        order = self._orders[table].get(group)
         if order is not None:
             order.floor = sub
 

@@ -33,7 +33,7 @@ from holdfast_proto.framing import FEATURES, HEADER, PROTOCOL_VERSION, MessageTy
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 
 STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
-PROGRESS_BYTES_MAX = 4 * 1024 * 1024
+PROGRESS_BYTES_MAX = 8 * 1024 * 1024
 """Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""
 _OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
 

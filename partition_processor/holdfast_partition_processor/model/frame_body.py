@@ -14,8 +14,8 @@ STATE_KEY_BYTES_MAX = 1_024
 PROMISE_NAME_BYTES_MAX = 1_024
 SIGNAL_NAME_BYTES_MAX = 1_024
 STEP_DETAILS_BYTES_MAX = 16 * 1024
-STEP_PROGRESS_BYTES_MAX = 64 * 1024
-"""Four times what our SDK allows, which leaves room for a codec."""
+STEP_PROGRESS_BYTES_MAX = 512 * 1024
+"""Twice what our SDK allows, which leaves room for a codec."""
 
 M = TypeVar("M", bound=Message)
 

@@ -492,17 +492,18 @@ class Attempt:
         )
 
     def progress_sender(self) -> ProgressSender | None:
+        steps, opening, environment = self._steps, self._opening, self._environment
+        if steps is None or opening is None:
+            return None
         with _EMITTER_LOCK:
-            steps, opening, environment = self._steps, self._opening, self._environment
-            if steps is None or opening is None or self.phase is ENDED:
-                return None
-            if steps.progress is None:
-                if not self.has_step_extensions:
-                    raise RetryableError(f"cannot record a step's progress {UNTIL_UPGRADED}")
-                steps.progress = ProgressSender(
-                    self._send, environment.loop, environment.thread, not opening.request_response
-                )
-            return steps.progress
+            if steps.progress is None and self.has_step_extensions:
+                is_confirmed = not opening.request_response
+                steps.progress = ProgressSender(self._send, environment.loop, environment.thread, is_confirmed)
+        if self.phase is ENDED:  # This is read last: `_close` may have missed a sender that a thread has just created.
+            return None
+        if steps.progress is None:
+            raise RetryableError(f"cannot record a step's progress {UNTIL_UPGRADED}")
+        return steps.progress
 
     def send_frames(self, frames: list[bytes]) -> None:
         self._send(frames)

@@ -34,6 +34,7 @@ class _Drawing:
         self._rng = rng = Random(seed)
         share = rng.choice((0.3, 0.6, 0.9))
         self._uses = {name for name in INGREDIENTS if rng.random() < share}
+        self._rare = Random(f"{seed} at most once")  # Its own source, so that it changes nothing else in a scenario.
         self._timeline: list[s.Planned] = []
         self._calls = 0
 
@@ -179,6 +180,8 @@ class _Drawing:
                 work = replace(work, attempts_max=rng.randint(1, 3))
         if not work.in_thread and self._sometimes("streams", 0.5):
             work = replace(work, items=rng.randint(1, 2))
+        if not work.failures and self._rare.random() < 0.2:
+            work = replace(work, at_most_once=True)
         return work
 
     # ------------------------------------------------------------ schedules and operators

@@ -15,6 +15,7 @@ from holdfast import (
     Context,
     Limit,
     ObjectContext,
+    OutcomeUnknown,
     RetryPolicy,
     Service,
     TerminalError,
@@ -22,6 +23,8 @@ from holdfast import (
     Workflow,
     WorkflowContext,
     emit,
+    last_progress,
+    record_progress,
 )
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.history import Attempt, Execution, History, Visit
@@ -32,7 +35,7 @@ RETRY = RetryPolicy(initial_interval=BACKOFF_SECONDS, max_interval=BACKOFF_SECON
 OVERRUN_SECONDS = 5
 """By how much an execution that times out exceeds its usual duration."""
 NAME_HEADER, TENANT_HEADER = "x-call", "x-tenant"
-EXHAUSTED = "exhausted"
+EXHAUSTED, UNKNOWN = "exhausted", "unknown"
 
 
 def name_in(headers: Mapping[str, str]) -> str:
@@ -204,11 +207,14 @@ class App:
             limit=work.limit if work.limit_by_name else self._limits.get(work.limit),
             timeout=work.timeout,
             retry=RetryPolicy(BACKOFF_SECONDS, 1, max_attempts=work.attempts_max) if work.attempts_max else None,
+            at_most_once=work.at_most_once,
         )
         try:
             return await step(self._work_in_thread if work.in_thread else self._work, name, index, work)
         except Cancelled:
             raise
+        except OutcomeUnknown:
+            return UNKNOWN
         except TerminalError:
             return EXHAUSTED
 
@@ -216,6 +222,8 @@ class App:
 
     async def _work(self, name: str, index: int, work: s.Work) -> list[Any]:
         with self._execution(name, index, work) as execution:
+            execution.continued_from = last_progress(tuple[str, int], ("", 0))[1]
+            record_progress((s.secret("progress", name), execution.number))
             for item in range(work.items):
                 await emit([s.secret("item", name), index, execution.number, item])
             await asyncio.sleep(_duration(execution))

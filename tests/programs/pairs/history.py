@@ -66,6 +66,7 @@ class Execution(Span):
     work: s.Work
     fails: bool
     outcome: Literal["interrupted", "failed", "succeeded"] = "interrupted"
+    continued_from: int = 0  # the number of the execution whose progress it found
 
 
 @dataclass

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 from tests.programs.pairs import scenario as s
-from tests.programs.pairs.handlers import BACKOFF_SECONDS, EXHAUSTED
+from tests.programs.pairs.handlers import BACKOFF_SECONDS, EXHAUSTED, UNKNOWN
 from tests.programs.pairs.history import INSTANT, History, Invocation, Violation, root_of
 
 CANCELLED, KILLED, EXPIRED = (409, "cancelled"), (409, "killed"), 408
@@ -18,7 +18,18 @@ JITTER = 0.5
 
 def check(history: History) -> Iterator[Violation]:
     for name, call, invocation in history.calls():
-        for each in (_outcome, _pause, _expiry, _cancellation, _results, _signals, _stream, _retries, _versions):
+        for each in (
+            _outcome,
+            _pause,
+            _expiry,
+            _cancellation,
+            _results,
+            _signals,
+            _stream,
+            _retries,
+            _steps,
+            _versions,
+        ):
             for violated, detail in each(history, name, call, invocation):
                 yield Violation(violated, f"{name}: {detail}")
     if history.scenario.has_codec:
@@ -117,9 +128,12 @@ def _results(history: History, name: str, call: s.ScriptedCall, invocation: Invo
         return
     for index, (operation, result) in enumerate(zip(call.operations, results, strict=True)):
         match operation:
+            case s.Work(at_most_once=True) if result == UNKNOWN:
+                visits = [visit for visit in invocation.visits if visit.index == index]
+                expected: Any = UNKNOWN if history.is_disturbed(visits[0].start, visits[-1].end) else "a result"
             case s.Work(attempts_max=None):
                 executions = sum(each.index == index for each in invocation.executions)
-                expected: Any = [s.secret("step", name), executions]
+                expected = [s.secret("step", name), executions]
             case s.Work():
                 expected = EXHAUSTED
             case s.Invoke():
@@ -161,7 +175,8 @@ def _stream(history: History, name: str, call: s.ScriptedCall, invocation: Invoc
         work = operation.idle if isinstance(operation, s.Poll) else operation
         executions = [each for each in invocation.executions if each.index == index]
         is_complete = any(visit.index == index and visit.is_complete for visit in invocation.visits)
-        if not is_complete or (isinstance(work, s.Work) and work.attempts_max is not None):
+        is_cut_off = isinstance(work, s.Work) and work.at_most_once and history.is_disturbed(0, math.inf)
+        if not is_complete or is_cut_off or (isinstance(work, s.Work) and work.attempts_max is not None):
             unspecified.add(index)
         elif isinstance(operation, s.Emit):
             expected.append([s.secret("item", name), index])
@@ -200,6 +215,19 @@ def _retries(history: History, name: str, call: s.ScriptedCall, invocation: Invo
             is_resumed = any(pause.touches(visits[0].start, visits[-1].end) for pause in history.pauses())
             if abs(executions - work.attempts_max) > crashes and not is_resumed:
                 yield "retry.max_attempts", f"{executions} executions and {crashes} crashes for {work}"
+
+
+def _steps(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
+    """A step with ``at_most_once`` has one execution. Any other continues from the progress of the one before it,
+    unless a crash has lost that."""
+    for earlier, later in pairwise(sorted(invocation.executions, key=lambda each: each.index)):
+        if earlier.index != later.index:
+            continue
+        if later.work.at_most_once:
+            yield "step.at_most_once", f"it ran at {earlier} and again at {later}"
+        is_lost = later.continued_from < earlier.number and history.is_disturbed(earlier.start, earlier.start)
+        if later.continued_from != earlier.number and not (is_lost or later.work.in_thread):
+            yield "step.progress", f"execution {later.number} at {later} continued from {later.continued_from}"
 
 
 def _versions(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:

@@ -48,6 +48,7 @@ class Work(Operation):
     items: int = 0  # the number that each execution emits
     in_thread: bool = False
     beside_next: bool = False  # it runs concurrently with the next operation, which is a step or a sleep
+    at_most_once: bool = False
 
     @property
     def timeout(self) -> int | None:

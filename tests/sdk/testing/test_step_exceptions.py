@@ -296,3 +296,25 @@ async def test_codec_hides_the_attributes_from_nodes(codec):
 async def test_invalid_declaration_is_a_usage_error(options, message):
     with pytest.raises(HandlerFailed, match=message):
         await caught(raising(ApiError("no", status=400))[0], **options)
+
+
+@pytest.mark.parametrize(
+    ("members", "name"),
+    [
+        ([KeyError("a")], "KeyError"),
+        ([ExceptionGroup("inner", [KeyError("a")])], "KeyError"),
+        ([KeyError("a"), KeyError("b")], "TerminalError"),
+        ([OSError("a")], "TerminalError"),
+    ],
+)
+async def test_a_group_with_a_single_declared_exception_is_unpacked(members, name):
+    async def handler(ctx: Context) -> str:
+        try:
+            await ctx.step(raises=KeyError, retry=RetryPolicy(max_attempts=1))(raising(ExceptionGroup("", members))[0])
+        except TerminalError as error:
+            return type(error).__name__
+        return "no error"
+
+    made, target = service(handler)
+    async with Engine([made]) as engine:
+        assert await engine.call(target) == name

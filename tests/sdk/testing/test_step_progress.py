@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
 
-from holdfast import RetryPolicy, TerminalError, UsageError, last_progress, record_progress
+from holdfast import Context, RetryPolicy, Service, TerminalError, UsageError, last_progress, record_progress
 from holdfast.testing import Engine
 from holdfast_cluster.cli.invocations.timeline import show_detail
 from holdfast_partition_processor.machine.journal import step_records as machine
@@ -130,10 +131,31 @@ async def test_operators_see_the_progress(capsys) -> None:
     assert ': {"page":3,"token":"secret"}' in capsys.readouterr().out
 
 
+async def test_many_steps_continue_from_large_progress_and_the_oldest_start_over() -> None:
+    gate, service = Gate(), Service("exports")
+
+    async def export() -> bool:
+        if last_progress(str) is not None:
+            return True
+        await record_progress("x" * 260_000)
+        return await gate.waits() != "done"
+
+    @service.handler
+    async def export_all(ctx: Context) -> list[bool]:
+        return await asyncio.gather(*(ctx.run(export) for _ in range(34)))
+
+    async with Engine([service], replay="never") as engine:
+        handle = await engine.send(export_all)
+        await until(lambda: gate.started == 34)
+        await engine.crash("app")
+        gate.open.set()
+        assert await handle.result() == [False] * 2 + [True] * 32
+
+
 async def test_progress_that_is_too_large_fails_the_step() -> None:
-    service, do = serving(lambda: record_progress("x" * 20_000))
+    service, do = serving(lambda: record_progress("x" * 300_000))
     async with Engine([service]) as engine:
-        with pytest.raises(TerminalError, match="the limit is 16,384") as raised:
+        with pytest.raises(TerminalError, match="the limit is 262,144") as raised:
             await engine.call(do)
     assert raised.value.code == 413
 

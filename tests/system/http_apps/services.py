@@ -22,6 +22,7 @@ from holdfast import (
     Interceptor,
     Limit,
     ObjectContext,
+    OutcomeUnknown,
     Proceed,
     RetryPolicy,
     Service,
@@ -29,10 +30,15 @@ from holdfast import (
     VirtualObject,
     asgi,
     aws_lambda,
+    last_progress,
     needs,
+    record_progress,
+    set_step_details,
+    settle_weight,
 )
 from tests.programs.interpreter import SERVICES
 from tests.programs.trees import RETRY
+from tests.waiting import until
 
 features = Service("features", retry=RETRY)
 clock = VirtualObject("clock")
@@ -70,6 +76,44 @@ async def limited(ctx: Context, directory: str) -> list[Any]:
 def limited_in_thread(ctx: Context, directory: str) -> int:
     ctx.set_attributes(kind="plain")
     return ctx.step(limit=ONE_AT_A_TIME)(exclusive, directory, 7).result()
+
+
+def appends(directory: str, name: str) -> str:
+    with Path(directory, name).open("a") as file:
+        file.write("x")
+    settle_weight(1)
+    set_step_details(file=name)
+    return name
+
+
+async def counts_on() -> int:
+    count = last_progress(int, 0) + 1
+    await record_progress(count)
+    if count < 3:
+        raise ConnectionError("not yet")
+    return count
+
+
+@features.handler
+async def careful(ctx: Context, directory: str) -> list[Any]:
+    """Without the refunds, the weights would need two hours."""
+    weighted = ctx.step(at_most_once=True, limit=Limit(name="tokens", rate="100/h"), weight=60)
+    steps = [weighted(appends, directory, name) for name in "abc"]
+    return [*await asyncio.gather(*steps, ctx.step(at_most_once=True)(appends, directory, "d"), ctx.run(counts_on))]
+
+
+async def appends_and_waits(directory: str) -> str:
+    appends(directory, "started")
+    await until(Path(directory, "released").exists)
+    return "known"
+
+
+@features.handler(journal_retention="1h")
+async def waits_once(ctx: Context, directory: str) -> str:
+    try:
+        return await ctx.step(at_most_once=True)(appends_and_waits, directory)
+    except OutcomeUnknown:
+        return "unknown"
 
 
 def always_fails() -> None:

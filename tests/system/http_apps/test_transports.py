@@ -151,6 +151,28 @@ async def test_the_items_of_a_list_reach_the_app_and_its_replays(client: Client)
     assert await client.call(services.laps["lists"], 700) == [*range(700), 699]
 
 
+async def test_steps_run_at_most_once_under_weights_beside_one_with_progress(client: Client, tmp_path: Path) -> None:
+    assert await client.call(services.careful, str(tmp_path)) == ["a", "b", "c", "d", 3]
+    assert [(tmp_path / name).read_text() for name in "abcd"] == ["x"] * 4
+
+
+async def test_a_step_that_was_killed_does_not_run_again_in_a_restart(
+    deployed: Deployed, client: Client, tmp_path: Path
+) -> None:
+    handle = await client.send(services.waits_once, str(tmp_path))
+    await until((tmp_path / "started").exists)
+    with asking(deployed.node_port) as admin:
+        admin.KillInvocation(admin_pb2.InvocationRequest(id=handle.id), timeout=SECONDS_MAX)
+        (tmp_path / "released").touch()
+        request = admin_pb2.RestartInvocationRequest(id=handle.id, keep_through=1)
+        restarted = admin_pb2.GetInvocationRequest(
+            id=admin.RestartInvocation(request, timeout=SECONDS_MAX).invocation_id
+        )
+        await until(lambda: admin.GetInvocation(restarted, timeout=SECONDS_MAX).invocation.completed_at_ms)
+        assert admin.GetInvocation(restarted, timeout=SECONDS_MAX).journal[-1].detail == '"unknown"'
+    assert (tmp_path / "started").read_text() == "x"
+
+
 async def test_a_step_gives_up_after_its_own_number_of_attempts(client: Client) -> None:
     with pytest.raises(TerminalError, match="failed 3 times"):
         await client.call(services.gives_up)

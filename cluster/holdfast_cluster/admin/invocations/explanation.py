@@ -184,15 +184,16 @@ def _lock_cause(row: Invocation, storage: TableReader) -> Cause:
     return Cause(text, row.status_ms, leads_to=lock.holder)
 
 
-def _limit_cause(name: str, subject: str, since_ms: int, limit: Limits) -> Cause:
+def _limit_cause(name: str, subject: str, since_ms: int, limit: Limits, has_weight: bool = False) -> Cause:
     state = limit(name)
     text = f"the limit {name} has no permit for {subject}"
     if state is not None:
         before = state.waiting - 1
         text += f": {format_limit(state.limit)}, and {state.used:,} run; {before:,} others wait"
         if state.paused_until_ms:
-            text += f"; a step's failure has paused it until {format_time(state.paused_until_ms)}"
-    remedy = f"it starts when a permit is free; to let more run: `holdfast limits set {shlex.quote(name)} --at-once N`"
+            text += f"; a step's failure has paused it, and it resumes at {format_time(state.paused_until_ms)}"
+    option = "--rate RATE" if has_weight else "--at-once N"
+    remedy = f"it starts when a permit is free; to let more run: `holdfast limits set {shlex.quote(name)} {option}`"
     return Cause(text, since_ms, remedy)
 
 
@@ -265,7 +266,7 @@ def _running_causes(
             subject, step = f"its step {command.shown.name!r}", waits[number]
             if step.weight is not None:
                 subject += f" with the weight {step.weight:,}"
-            yield _limit_cause(step.name, subject, step.waits_since_ms, limit)
+            yield _limit_cause(step.name, subject, step.waits_since_ms, limit, step.weight is not None)
         elif number not in failures:
             yield _command_cause(row, storage, command)
 
@@ -327,7 +328,7 @@ def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand) 
             remedy = "it continues when the step ends; if it hangs, `cancel` and `kill` do not wait for it"
             text = f"its step {shown.name!r} has no outcome yet"
             if progress := step_progress(row, storage, shown.completion_id):
-                text += f"; its progress at {format_time(progress[1])} was {progress[0]}"
+                text += f"; it recorded the progress {progress[0]} at {format_time(progress[1])}"
             return Cause(text, since, remedy)
         case _:
             return Cause(f"it waits for another partition to answer {shown.detail}", since, "the answer will come")

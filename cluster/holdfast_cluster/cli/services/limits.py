@@ -47,11 +47,8 @@ def list_limits(limit: int, address: str, as_json: bool) -> None:
         print_json({"limits": used, "rules": rules})
         return
     print_table(
-        ["limit", "at once>", "rate", "running>", "waiting>", "next waiting since"],
-        [
-            [row["name"], *_format_limits(row), f"{row['running']:,}", f"{row['waiting']:,}", row["next_since"] or ""]
-            for row in used
-        ],
+        ["limit", "at once>", "rate", "running>", "waiting>", "next waiting since", "rate used"],
+        [[row["name"], *_format_limits(row), *_format_usage(row)] for row in used],
         empty="no calls are running or waiting under a limit",
     )
     if rules:
@@ -168,6 +165,13 @@ def _is_known(node: Connection, pattern: str) -> bool:
 def _rows(node: Connection, statement: str) -> list[dict[str, Any]]:
     columns, rows = node.query(statement)
     return [dict(zip(columns, row, strict=True)) for row in rows]
+
+
+def _format_usage(row: dict[str, Any]) -> list[str]:
+    """Format the usage of a limit. A node of an earlier release reports neither the used rate nor a pause."""
+    rate = [] if row.get("rate_used") is None else [f"{row['rate_used']:,}"]
+    pause = [f"paused until {row['paused_until']}"] if row.get("paused_until") else []
+    return [f"{row['running']:,}", f"{row['waiting']:,}", row["next_since"] or "", "; ".join(rate + pause)]
 
 
 def _format_limits(row: dict[str, Any]) -> list[str]:

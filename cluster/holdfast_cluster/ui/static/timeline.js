@@ -16,6 +16,13 @@ const KINDS = {
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
 const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|GetEager|Complete|Send|Output|Input)/;
 
+/** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
+function factsOf(details) {
+	const all = Object.entries(details),
+		isText = ([, value]) => !/^(-?[\d.]+|true|false)$/.test(value);
+	return [...all.filter(isText).map(([, value]) => value), ...all.filter(one => !isText(one)).map(one => one.join(" "))].join(" · ");
+}
+
 export function lanesOf(row, { journal, events, awaiting }, known, inner, now, depth = 0) {
 	const done = new Map(),
 		ids = new Map(),
@@ -68,7 +75,7 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			result: result?.detail,
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
 			progress: entry.progress,
-			facts: entry.progress ?? Object.values(result?.details ?? {}).join(" · "),
+			facts: entry.progress ?? factsOf(result?.details ?? {}),
 			of
 		};
 		lanes.push(lane);

@@ -394,6 +394,8 @@ class AttemptSteps:
 
     def _report_execution(self, step: Step, error: BaseException | None) -> BaseException | None:
         """Send the progress and the settlement of an execution that has ended. Return the error to handle."""
+        if error is not None and step.raises is not None:
+            error = step.raises.unpack(error)
         try:
             step.requested_ms = None if error is None else requested_delay_ms(error, step.retry_after)
         except UsageError as problem:

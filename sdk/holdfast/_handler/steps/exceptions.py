@@ -65,6 +65,17 @@ class DeclaredExceptions:
     def __contains__(self, error: BaseException) -> bool:
         return any(kind in self._types for kind in type(error).__mro__)
 
+    def unpack(self, error: BaseException) -> BaseException:
+        """Return the only exception in a group if it is declared, and otherwise ``error``. A task group wraps even a
+        single exception, and clients that are built on anyio use task groups."""
+        member: Any = error
+        while isinstance(member, BaseExceptionGroup):
+            members = cast("BaseExceptionGroup[BaseException]", member).exceptions
+            if len(members) != 1:
+                return error
+            member = members[0]
+        return member if member in self else error
+
     def should_retry(self, error: BaseException, default: bool) -> bool:
         """Return whether a declared exception is retried. Raises UsageError if ``retry_if`` fails."""
         if self._retry_if is None:

@@ -17,7 +17,7 @@ from holdfast.serde import Serde, as_serde, serde_of
 T = TypeVar("T")
 D = TypeVar("D")
 
-PROGRESS_BYTES_MAX = 16 * 1024
+PROGRESS_BYTES_MAX = 256 * 1024
 """Largest progress of a step. The start of each attempt carries that of all its open steps."""
 
 

@@ -84,6 +84,14 @@ async def bill(ctx: Context, customer: dict[str, str]) -> str:
 
 
 @stock.handler
+async def remark(ctx: ObjectContext, name: str) -> int:
+    """Add two remarks to the list with this name."""
+    remarks = ctx.state_list(name, str)
+    remarks.extend(["dusty", "dented"])
+    return len(await remarks.read())
+
+
+@stock.handler
 async def reserve(ctx: ObjectContext, count: int) -> int:
     """Take some off the shelf."""
     left = await ctx.get("left", int, 1_000) - count

@@ -53,3 +53,19 @@ def test_an_edit_preserves_the_expiry_and_state_is_set_and_cleared(node, page):
     press(open_dialog(page, "Clear all…"), "Clear")
     wait_for_text(page, "Cleared")
     assert not entries_of(node, key)
+
+
+def test_a_key_with_only_a_list_is_found_shown_and_cleared(node, page):
+    key, name = hostile("crate"), hostile("remarks")
+    invocation = send(node, f"stock/{key}/remark", name)
+    wait_for_status(node, invocation, "completed")
+    open_page(page, node, f"invocations/{invocation}")
+    wait_for_text(page, name)
+    open_page(page, node, f"objects?{urlencode({'key': key})}")
+    wait_for_text(page.locator("tr", has_text=key), "1 list")
+    open_page(page, node, f"objects/stock/{quote(key, safe='')}")
+    wait_for_text(page.locator("tr", has_text=name), "15")
+    dialog = open_dialog(page, "Clear all…")
+    wait_for_text(dialog, "0 values and 1 list")
+    press(dialog, "Clear")
+    page.locator("tr", has_text=name).wait_for(state="detached")

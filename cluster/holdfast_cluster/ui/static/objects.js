@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, empty, filters, grid, head, icon, link, may, part, quiet, toInvocation, toObject, until, url } from "./parts.js";
+import { ago, empty, filters, grid, head, icon, link, may, part, quiet, richText, toInvocation, toObject, until, url } from "./parts.js";
 import { changeValues, clearAll, editText } from "./state-actions.js";
 
 const SHOWN = 200;
@@ -24,14 +24,15 @@ function all({ go, load }) {
 		async load() {
 			const like = api.like(wanted()),
 				which = `(service_key LIKE ${like} OR service_name LIKE ${like})`;
-			const [keys, held] = await Promise.all([
+			const [keys, held, lists] = await Promise.all([
 				api.query(
 					`SELECT service_name, service_key, scope, count(*) AS names, min(key || ' ' || value_utf8) AS sample FROM state WHERE ${which} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3 LIMIT ${SHOWN + 1}`
 				),
-				locks(`${which} ORDER BY waiting DESC LIMIT ${SHOWN}`)
+				locks(`${which} ORDER BY waiting DESC LIMIT ${SHOWN}`),
+				api.query(`SELECT service_name, service_key, scope, count(*) AS lists FROM state_lists WHERE ${which} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3 LIMIT ${SHOWN + 1}`)
 			]);
 			const found = new Map();
-			for (const row of [...held, ...keys]) {
+			for (const row of [...held, ...keys, ...lists]) {
 				const name = toObject(row.service_name, row.service_key, row.scope);
 				found.set(name, { ...found.get(name), ...row });
 			}
@@ -56,7 +57,9 @@ function all({ go, load }) {
 							.map(([name, row]) => [
 								name,
 								link(name, { class: "detail" }, quiet(`${row.service_name}/`), h("b", row.service_key), row.scope && quiet(` in ${row.scope}`)),
-								row.names ? [h("code.detail", row.sample), row.names > 1 && quiet(` and ${row.names - 1} more`)] : quiet("none"),
+								row.names
+									? [h("code.detail", row.sample), row.names > 1 && quiet(` and ${row.names - 1} more`), row.lists > 0 && quiet(`, ${count(row.lists, "list")}`)]
+									: quiet(row.lists ? count(row.lists, "list") : "none"),
 								row.target ? [toInvocation(row.invocation_id, row.target.split("/").at(-1)), quiet(" for ", ago(row.created_at))] : quiet("none"),
 								row.waiting ? h("b", number(row.waiting)) : quiet("0")
 							])
@@ -79,9 +82,10 @@ function one(service, stored, { draw, load }) {
 		title: `${service}/${key}`,
 		every: 3000,
 		async load() {
-			const [{ entries, version, next_page_token: hasMore }, [lock], queue] = await Promise.all([
+			const [{ entries, version, next_page_token: hasMore }, [lock], lists, queue] = await Promise.all([
 				api.state(service, stored),
 				locks(which),
+				api.query(`SELECT key, length, size_bytes FROM state_lists WHERE ${which} ORDER BY key LIMIT ${SHOWN}`),
 				api.query(`SELECT id, created_at, (SELECT target FROM sys_invocation v WHERE v.id = i.id) AS target FROM sys_inbox i WHERE ${which} ORDER BY sequence_number LIMIT 50`)
 			]);
 			const now = { __proto__: null },
@@ -95,10 +99,10 @@ function one(service, stored, { draw, load }) {
 					readOnly.push(entry);
 				}
 			}
-			return { now, readOnly, entries, hasMore, version, lock, queue };
+			return { now, readOnly, entries, hasMore, version, lock, lists, queue };
 		},
-		view({ now, readOnly, entries, hasMore, version, lock, queue }) {
-			const object = { service, stored, title: `${service}/${key}`, entries, hasMore, version, lock };
+		view({ now, readOnly, entries, hasMore, version, lock, lists, queue }) {
+			const object = { service, stored, title: `${service}/${key}`, entries, hasMore, version, lock, lists };
 			const expiring = entries.filter(entry => entry.expires_at);
 			let next, wrong;
 			try {
@@ -116,7 +120,7 @@ function one(service, stored, { draw, load }) {
 					[quiet(`${service}/`), key, scope && quiet(` in ${scope}`)],
 					h("span.grow"),
 					actionButton("administer", "Set a value…", () => editText(object).then(load)),
-					entries.length > 0 && actionButton("administer", "Clear all…", () => clearAll(object).then(load))
+					entries.length + lists.length > 0 && actionButton("administer", "Clear all…", () => clearAll(object).then(load))
 				),
 				h(
 					"div.pair.objects",
@@ -150,6 +154,13 @@ function one(service, stored, { draw, load }) {
 								["Expiring values", "#Expires"],
 								expiring.map(entry => [entry.name, h("b", entry.name), until(entry.expires_at)])
 							),
+						lists.length > 0 && [
+							grid(
+								["Lists", "#Items", "#Bytes"],
+								lists.map(row => [row.key, h("b", row.key), number(row.length), number(row.size_bytes)])
+							),
+							h("p.quiet", richText("`holdfast state get` prints the items of a list, and `holdfast state clear --list` removes them."))
+						],
 						wrong && h("p.note.bad", { role: "alert" }, icon("warning"), wrong),
 						moved && h("p.note", icon("warning"), "A handler has changed the state since you started editing. Discard your changes and start again."),
 						names.length > 0 &&

@@ -1,6 +1,6 @@
 // The dialogs that change the state of one key. Each is refused if a handler has changed the state since it was read.
 //
-// `object` has the service, the stored key, a title, the entries with their version, and the holder of the lock.
+// `object` has the service, the stored key, a title, the entries with their version, the lists, and the holder of the lock.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, moment } from "./format.js";
@@ -58,10 +58,10 @@ export function editText(object, entry) {
 }
 
 export function clearAll(object) {
-	const { service, stored, title, entries, hasMore, version } = object;
+	const { service, stored, title, entries, hasMore, version, lists } = object;
 	return formDialog({
 		title: `Clear all state of ${title}?`,
-		explanation: `This removes ${hasMore ? "more than " : ""}${count(entries.length, "value")}, and can't be undone.`,
+		explanation: `This removes ${hasMore ? "more than " : ""}${count(entries.length, "value")}${lists.length ? ` and ${count(lists.length, "list")}` : ""}, and can't be undone.`,
 		preview: async () => [previewList(entries.slice(0, NAMES_SHOWN).map(entry => [entry.name, h("del", shortened(entry.text))])), lockWarning(object)],
 		confirm: "Clear",
 		danger: true,

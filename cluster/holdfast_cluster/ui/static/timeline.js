@@ -14,7 +14,7 @@ const KINDS = {
 	Awakeable: ["suspended", "awakeable"]
 };
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
-const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|GetEager|Complete|Send|Output|Input)/;
+const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
 function factsOf(details) {
@@ -68,10 +68,10 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			icon: shape,
 			what: word,
 			line: entry.issued_at,
-			name: called ?? (entry.name || (kind === "Run" ? "step" : /State$|Promise/.test(kind) ? entry.detail.split(/ = | is /)[0] : "")),
+			name: called ?? (entry.name || (kind === "Run" ? "step" : /State$|Promise/.test(kind) ? entry.detail.split(/ = | is /)[0] : /List$/.test(kind) ? entry.detail.split(/ \+= |: (?:keep|drop) the |\[-?\d+:-?\d*\]$/)[0] : "")),
 			start: at(entry),
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
-			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|Output/.test(kind) ? entry.detail : "",
+			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
 			progress: entry.progress,

@@ -7,6 +7,7 @@ import { empty, icon, link, permits, richText, state, stateOf, target, toObject 
 const PAGES = [
 	["", "Home", "home"],
 	["invocations", "Invocations", "invocations"],
+	["jobs", "Jobs", "jobs"],
 	["services", "Services", "services"],
 	["deployments", "Deployments", "deployments"],
 	["objects", "Objects", "objects"],
@@ -15,11 +16,12 @@ const PAGES = [
 	["sources", "Sources", "sources"],
 	["cluster", "Cluster", "cluster"],
 	["backup", "Backup", "backup"],
+	["audit", "Audit log", "audit"],
 	["sql", "SQL", "sql"]
 ];
 
 // The modules that show one item of a list, as in invocations/ID.
-const DETAIL_MODULES = { invocations: "invocation", services: "service", schedules: "schedule" };
+const DETAIL_MODULES = { invocations: "invocation", jobs: "job", services: "service", schedules: "schedule" };
 
 const IDLE_REFRESH_MS = 20_000; // A page is reloaded after this long even if the node reports no change.
 

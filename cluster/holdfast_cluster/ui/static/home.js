@@ -1,11 +1,12 @@
 // The home page: problems that need an operator, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { performOnMatching } from "./bulk.js";
 import { chart } from "./chart.js";
 import { count, duration, number } from "./format.js";
 import { actionButton } from "./forms.js";
 import { ago, choice, copy, empty, grid, head, icon, link, quiet, richText, toObject, url } from "./parts.js";
-import { actionLabel, perform } from "./steering.js";
+import { actionLabel } from "./steering.js";
 
 const SPANS = [
 	[15, "15 min"],
@@ -113,10 +114,7 @@ export default function home({ draw, load }) {
 				failing: " fails on every attempt",
 				backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
 			}[one.kind];
-			const again = async () => {
-				const rows = await api.matching(Object.entries({ status, service: one.service, handler: one.handler }), { limit: 1000 });
-				if (rows.length && (await perform("resume", rows))) load();
-			};
+			const again = () => performOnMatching("resume", Object.entries({ status, service: one.service, handler: one.handler })).then(done => done && load());
 			found.push(
 				item(
 					`${one.kind} ${name}`,

@@ -2,6 +2,7 @@
 // pointer.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { DIRECT_MAX, performAsJob, statusesFor } from "./bulk.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
 import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateOf } from "./parts.js";
@@ -11,7 +12,6 @@ const PAGE = 100;
 const COUNT_WAIT_MS = 400;
 const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
 const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
-const BULK_MAX = 1000;
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
 const WITH_CONTROLS = ["status", "target", "since", "sort"]; // Each other filter in the address is shown as a button that removes it.
 const TIMES = [
@@ -30,6 +30,7 @@ export default function invocations({ draw, load, go }) {
 		starts = [],
 		hover = false,
 		chosen = new Map(),
+		isAllChosen = false, // Everything that matches the filter is selected, not only the rows in `chosen`.
 		live = true,
 		at = -1,
 		counting,
@@ -119,14 +120,15 @@ export default function invocations({ draw, load, go }) {
 		counted = NO_COUNTS;
 		reset();
 	}
-	const reset = () => (([anchor, at] = [null, -1]), chosen.clear(), load());
+	const unselect = () => (chosen.clear(), (isAllChosen = false));
+	const reset = () => (([anchor, at] = [null, -1]), unselect(), load());
 
 	const scrolled = () => {
 		if (!document.querySelector(".rows")) return;
 		measure(all);
 		draw();
 		if (!busy && missingPages(pages).size)
-			busy = fetchPages(pages)  // Pages that are scrolled past during a fetch are skipped.
+			busy = fetchPages(pages) // Pages that are scrolled past during a fetch are skipped.
 				.then(onscroll, error => toast(error.message))
 				.finally(() => (busy = 0));
 	};
@@ -151,7 +153,8 @@ export default function invocations({ draw, load, go }) {
 	addEventListener("keydown", onkey, listening);
 
 	const rowAt = n => pages.get(Math.floor(n / PAGE))?.[n % PAGE];
-	const toggle = row => (chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row), draw());
+	const isChosen = row => isAllChosen || chosen.has(row.id);
+	const toggle = row => (isAllChosen ? unselect() : chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row), draw());
 	function visible() {
 		const top = document.querySelector(".rows")?.getBoundingClientRect().top ?? 200;
 		const from = Math.max(0, Math.floor(-top / rowHeight()) - 6);
@@ -163,7 +166,7 @@ export default function invocations({ draw, load, go }) {
 		every: 2500,
 		left: () => listening.abort(),
 		async load() {
-			const renew = !anchor || (live && !hover && !chosen.size && at < 0 && scrollY < 40);
+			const renew = !anchor || (live && !hover && !chosen.size && !isAllChosen && at < 0 && scrollY < 40);
 			if (renew) [anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]; // the node's clock may be ahead
 			const fetched = new Map();
 			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, COUNT_WAIT_MS))]), fetchPages(fetched)]);
@@ -222,7 +225,7 @@ export default function invocations({ draw, load, go }) {
 								? "Completed invocations are retained for a day, unless their handler sets another retention."
 								: ["Call a handler from ", link("services", {}, "its page"), richText(" or with `holdfast call`.")]
 						),
-				chosen.size > 0 && bulk()
+				isAllChosen ? bulkOfAll(counts) : chosen.size > 0 && bulk()
 			];
 		}
 	};
@@ -233,8 +236,8 @@ export default function invocations({ draw, load, go }) {
 			rows = [];
 		for (let n = from; n < to; n++) rows.push(rowAt(n) ? line(rowAt(n), n) : h("tr.blank", { key: `blank ${n}`, "aria-rowindex": n + 2 }, h("td", { colspan: 3 }, h("i"))));
 		const space = (n, name) => h("tr.space", { key: name, "aria-hidden": "true" }, h("td", { style: { height: `${n * height}px` } }));
-		const some = Math.min(total, BULK_MAX),
-			title = `Select ${some === total ? "all" : `the newest ${number(some)}`}`;
+		const title = "Select all",
+			checked = isAllChosen || chosen.size >= total;
 		return h(
 			"table.rows",
 			{ "aria-rowcount": total + 1, onpointermove: () => (hover = true), onpointerleave: () => (hover = false) },
@@ -242,10 +245,7 @@ export default function invocations({ draw, load, go }) {
 				"thead",
 				h(
 					"tr",
-					h(
-						"th.pick",
-						h("input", { type: "checkbox", label: title, title, checked: chosen.size >= some, indeterminate: chosen.size > 0 && chosen.size < some, onchange: everything })
-					),
+					h("th.pick", h("input", { type: "checkbox", label: title, title, checked, indeterminate: chosen.size > 0 && !checked, onchange: everything })),
 					by("state", "State", ".c-state"),
 					by("target", "Target", ""),
 					h("th.c-id", "Id"),
@@ -267,10 +267,10 @@ export default function invocations({ draw, load, go }) {
 			{
 				key: row.id,
 				"aria-rowindex": n + 2,
-				class: `${n === at ? "at" : ""} ${chosen.has(row.id) ? "chosen" : ""}`,
+				class: `${n === at ? "at" : ""} ${isChosen(row) ? "chosen" : ""}`,
 				onclick: event => !event.target.closest("a, input, label") && !getSelection().toString() && go(`invocations/${row.id}`)
 			},
-			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: chosen.has(row.id), onchange: () => toggle(row) })),
+			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: () => toggle(row) })),
 			h("td.c-state", state(name)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
@@ -288,8 +288,26 @@ export default function invocations({ draw, load, go }) {
 	}
 
 	async function everything(event) {
-		chosen = new Map(event.target.checked ? (await newest(BULK_MAX)).map(row => [row.id, row]) : []);
+		const rows = event.target.checked ? await newest(DIRECT_MAX + 1) : [];
+		isAllChosen = rows.length > DIRECT_MAX;
+		chosen = new Map(isAllChosen ? [] : rows.map(row => [row.id, row]));
 		draw();
+	}
+
+	/** Renders the actions on all matching invocations. Each applies to the statuses that allow it. */
+	function bulkOfAll(counts) {
+		const button = verb => {
+			const statuses = statusesFor(verb, wanted()),
+				pairs = [...parameters("status"), ...statuses.map(name => ["status", name])];
+			return statuses.some(name => counts[name]) && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, pairs).then(job => job && reset()));
+		};
+		return h(
+			"div.bulk",
+			{ role: "toolbar", label: "Selected", key: "bulk" },
+			h("strong", `All ${number(all + fresh)} matching selected`),
+			Object.keys(ACTIONS).map(button),
+			h("button.plainly", { onclick: () => (unselect(), draw()) }, "Clear")
+		);
 	}
 
 	function bulk() {

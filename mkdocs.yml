@@ -64,6 +64,7 @@ nav:
           - time.md
           - Awakeables and signals: awakeables.md
           - streams.md
+          - agents.md
           - schedules.md
           - limits.md
           - long-lives.md

@@ -9,12 +9,16 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
 
 pytest_plugins = ["tests.skips"]
 
 SLOW_TIMEOUT_SECONDS = 300
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""
+
+os.environ.update(OFFLINE)  # The examples, the manual and the child processes of tests run agents too.
+os.environ.pop("AGENT_MODEL", None)  # It would make the agent example call a real provider.
 
 # Hypothesis would otherwise fail a test when the machine stalls for 0.2 s.
 settings.register_profile("holdfast", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -37,12 +37,14 @@ class Row:
         print(line.rstrip(), flush=True)
 
 
-def show_rows(name: str, app: str, rows: Callable[[Cluster, Process], Iterator[Row]], *, as_json: bool) -> int:
+def show_rows(
+    name: str, app: str, rows: Callable[[Cluster, Process], Iterator[Row]], *, as_json: bool, **environment: str
+) -> int:
     """Start a node and ``app``, print the rows, and return the exit code. The logs are retained after a failure."""
     directory = ROOT / ".bench" / f"{name}-{os.getpid()}"
     directory.mkdir(parents=True)
     try:
-        with serving(app, directory, [Machine()]) as (cluster, process):
+        with serving(app, directory, [Machine()], **environment) as (cluster, process):
             for row in rows(cluster, process):
                 row.show(as_json)
     except (RuntimeError, TimeoutError, grpc.RpcError) as error:

@@ -8,12 +8,14 @@ DEGREES = {"Oslo": 4.5, "Rome": 18.0, "Cairo": 29.5}
 asked: Counter[str] = Counter()
 
 
-async def temperature(city: str) -> float:
+async def temperature(city: str) -> float | str:
+    """Return the temperature in a city, in degrees Celsius."""
     asked[city] += 1
     if city == "Rome" and asked[city] < 3:
         raise ConnectionError("the weather service is busy")
-    return DEGREES[city]
+    return DEGREES.get(city, "unknown city")
 
 
-def to_fahrenheit(celsius: str) -> float:
-    return float(celsius) * 9 / 5 + 32
+def book(city: str) -> str:
+    """Buy a ticket to a city."""
+    return f"Your ticket to {city} is booked."

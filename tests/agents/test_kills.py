@@ -2,17 +2,16 @@
 
 import asyncio
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from holdfast import Client, Rewind
 from holdfast.agents import AgentItem, ApprovalPending, Text, ToolEnded
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
+from tests.agents.travel.app import FRAMEWORKS
 from tests.system import site as sites
 from tests.waiting import until
 
-FRAMEWORKS = sorted(path.stem.removesuffix("_agent") for path in Path(__file__).parent.glob("travel/*_agent.py"))
 TOOL_CALLS = [
     [("weather", {"city": "Oslo"}), ("weather", {"city": "Rome"}), ("fare", {"city": "Rome"})],
     [("book", {"city": "Rome"})],

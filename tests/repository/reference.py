@@ -24,6 +24,8 @@ API_MODULES = (
     "holdfast",
     "holdfast.testing",
     "holdfast.adapters",
+    "holdfast.agents",
+    "holdfast.agents.scripted",
     "holdfast.asgi",
     "holdfast.aws_lambda",
     "holdfast.log",

@@ -115,6 +115,12 @@ def test_sleepers_prints_its_rows_across_a_restart() -> None:
     assert rows["wake"]["count"] == 100
 
 
+def test_agents_prints_the_added_cost_and_the_longest_wait() -> None:
+    rows, _ = run_benchmark("agents --framework pydantic_ai --runs 2 --turns 3")
+    assert [row["target"] for row in rows if row["target"]] == ["< 5 ms", "< 1 ms", "< 250 ms"]
+    assert rows[-1]["value"] > 0
+
+
 def test_streams_prints_latency_and_throughput() -> None:
     rows, _ = run_benchmark("streams --firsts 3 --items 2000")
     assert [row["what"] for row in rows] == ["first", "first", "many", "cpu of the node", "cpu of the app"]

@@ -8,8 +8,11 @@ stream.
 
 import importlib
 import os
+from pathlib import Path
 
 from holdfast import Context, Service, serve
+
+FRAMEWORKS = sorted(path.stem.removesuffix("_agent") for path in Path(__file__).parent.glob("*_agent.py"))
 
 travel = Service("travel")
 
@@ -24,7 +27,7 @@ async def ask_in_one_step(ctx: Context, prompt: str) -> str:
     return await ctx.run(agent.plain, prompt)
 
 
-@travel.handler
+@travel.handler(inactivity_timeout=1)
 async def ask_and_wait(ctx: Context, prompt: str) -> str:
     answer = await agent.answer(prompt)
     await ctx.emit("answered")

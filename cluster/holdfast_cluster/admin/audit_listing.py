@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import copy
 
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter, check_not_empty
-from holdfast_cluster.admin.invocations.listing import ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
+from holdfast_cluster.admin.invocations.listing import PAGE_MAX, ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import operation
 from holdfast_cluster.routing.admin_error import InvalidRequest
@@ -21,12 +22,21 @@ _EQUAL_FIELDS = ("caller", "operation", "service")
 
 
 async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
-    """Return the records of the caller's own requests, and those that name one of its services."""
-    page, caller = await call.run(request), call.caller
-    own = [
-        each for each in page.records if each.caller == caller.name or (each.service and caller.covers(each.service))
-    ]
-    return pb.ListAuditRecordsResponse(records=own, next_page_token=page.next_page_token)
+    """Return the records of the caller's own requests, and those that name one of its services.
+
+    This reads on until the page is full, because a short page would show that the filter matches other records.
+    """
+    caller, size, scan = call.caller, page_size(request.page_size), copy(request)
+    scan.page_size = PAGE_MAX
+    own: list[pb.AuditRecord] = []
+    while True:
+        page = await call.run(scan)
+        own += [each for each in page.records if each.caller == caller.name or caller.covers(each.service)]
+        if len(own) >= size:
+            return pb.ListAuditRecordsResponse(records=own[:size], next_page_token=str(own[size - 1].number - 1))
+        if not page.next_page_token:
+            return pb.ListAuditRecordsResponse(records=own)
+        scan.page_token = page.next_page_token
 
 
 class AuditRpcs:

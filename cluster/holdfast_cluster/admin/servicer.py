@@ -19,7 +19,9 @@ import grpc.aio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.access import restrictions
+from holdfast_cluster.admin.access.enforcement import run_restricted
+from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
@@ -79,7 +81,7 @@ from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.history import RINGS, Point, merged
-from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
+from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.guards import grpc_caller
@@ -196,7 +198,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
             RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
         }
         """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
-        self.query: Callable[[pb.QueryRequest], Awaitable[pb.QueryResponse]] = _no_queries
+        self.query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries
 
     # ------------------------------------------------------------ deployments and services
 
@@ -233,7 +235,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
             offered=offered(catalog, registration.deployment),
         )
 
-    @operation(READ, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.list_deployments, leader_of=_catalog)
     async def ListDeployments(self, request: pb.ListDeploymentsRequest) -> pb.ListDeploymentsResponse:
         catalog = self._node.catalog
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
@@ -247,18 +249,18 @@ class AdminServicer(JobRpcs, AuditRpcs):
         await add_endpoint_states(self._node.endpoints, catalog, response.deployments)
         return response
 
-    @operation(READ, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.get_deployment, leader_of=_catalog)
     async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
         found = deployment_message(self._node.catalog, self._node.deployment_admin.deployment(request.id))
         await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
         return found
 
-    @operation(OPERATE, leader_of=_catalog)
+    @operation(OPERATE, restriction=restrictions.remove_deployment, leader_of=_catalog)
     async def RemoveDeployment(self, request: pb.RemoveDeploymentRequest) -> pb.RemoveDeploymentResponse:
         await self._node.deployment_admin.remove(request.id, force=request.force)
         return pb.RemoveDeploymentResponse()
 
-    @operation(READ, rest="GET /workers")
+    @operation(READ, restriction=restrictions.list_workers, rest="GET /workers")
     async def ListWorkers(self, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
         """List the versions of workers, and the workers that are connected."""
         return await list_workers(self._node, self._node.maintenance.others)
@@ -282,7 +284,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
             response.notes.append("no worker of this version is connected; new invocations wait until one is")
         return response
 
-    @operation(READ, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.list_services, leader_of=_catalog)
     async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
         catalog = self._node.catalog
         response = pb.ListServicesResponse(
@@ -293,23 +295,23 @@ class AdminServicer(JobRpcs, AuditRpcs):
             service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
         return response
 
-    @operation(READ, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.get_service, leader_of=_catalog)
     async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.name))
 
-    @operation(ADMINISTER, leader_of=_catalog)
+    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=_catalog)
     async def ConfigureService(self, request: pb.ConfigureServiceRequest) -> pb.Service:
         await self._node.deployment_admin.configure(request.service, request.handler, request.set, request.reset)
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.service))
 
     # ------------------------------------------------------------ invocations
 
-    @operation(READ, leader_of=_partition_of_invocation_page)
+    @operation(READ, restriction=restrictions.list_invocations, leader_of=_partition_of_invocation_page)
     async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
         partitions = await self._confirmed_partitions()
         return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
-    @operation(READ, leader_of=_partition_of_invocation)
+    @operation(READ, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -323,7 +325,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
             view, lambda: invocation_detail(view, partition.partition, row, request, reported, attempt)
         )
 
-    @operation(READ, leader_of=_partition_of_invocation)
+    @operation(READ, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -336,7 +338,11 @@ class AdminServicer(JobRpcs, AuditRpcs):
         return page
 
     @operation(
-        READ, leader_of=_partition_of_invocation, local_fallback=True, rest="GET /invocations/{invocation=id}/why"
+        READ,
+        restriction=restrictions.explain_invocation,
+        leader_of=_partition_of_invocation,
+        local_fallback=True,
+        rest="GET /invocations/{invocation=id}/why",
     )
     async def ExplainInvocation(self, request: pb.InvocationRequest) -> pb.Explanation:
         """Explain what an invocation waits for, and what would unblock it."""
@@ -344,39 +350,39 @@ class AdminServicer(JobRpcs, AuditRpcs):
         row = _row(partition.storage, invocation_id, request.id)
         return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("CancelInvocation", request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def KillInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("KillInvocation", request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def PurgeInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeInvocation", request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def PurgeJournalOfInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PurgeJournalOfInvocation", request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def PauseInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
         return await self._steer("PauseInvocation", request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation)
+    @operation(OPERATE, restriction=restrictions.onto_deployment, leader_of=_partition_of_invocation)
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return await resume(partition, self._node.catalog, row, request)
 
-    @operation(OPERATE, leader_of=_partition_of_invocation, idempotent=False)
+    @operation(OPERATE, restriction=restrictions.onto_deployment, leader_of=_partition_of_invocation, idempotent=False)
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
 
-    @operation(OPERATE, audit=Audit.PER_ITEM)
+    @operation(OPERATE, restriction=restrictions.steer_invocations, audit=Audit.PER_ITEM)
     async def SteerInvocations(
         self, request: pb.SteerInvocationsRequest, caller: Caller
     ) -> pb.SteerInvocationsResponse:
@@ -404,18 +410,23 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ state
 
-    @operation(READ, leader_of=_partition_of_state_page)
+    @operation(READ, restriction=restrictions.named_service, leader_of=_partition_of_state_page)
     async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
         _check_filter(request, "key")
         partitions = await self._confirmed_partitions()
         return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
 
-    @operation(READ, leader_of=_partition_of_key, rest="GET /services/{service}/state/list")
+    @operation(
+        READ,
+        restriction=restrictions.named_service,
+        leader_of=_partition_of_key,
+        rest="GET /services/{service}/state/list",
+    )
     async def ReadList(self, request: pb.ReadListRequest) -> pb.ReadListResponse:
         """Return a page of the items of one list in a key's state."""
         return self._state.read_list(self._node.catalog, request)
 
-    @operation(ADMINISTER, leader_of=_partition_of_key)
+    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=_partition_of_key)
     async def EditState(self, request: pb.EditStateRequest) -> pb.EditStateResponse:
         await self._state.edit_state(self._node.catalog, request)
         return pb.EditStateResponse()
@@ -454,7 +465,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ limits
 
-    @operation(OPERATE, leader_of=_catalog)
+    @operation(OPERATE, restriction=restrictions.set_limit, leader_of=_catalog)
     async def SetLimit(self, request: pb.SetLimitRequest) -> pb.SetLimitResponse:
         return await set_limit(
             self._node.processors[CATALOG_PARTITION], lambda: self._node.catalog.flows.rules, request
@@ -462,39 +473,47 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ schedules
 
-    @operation(OPERATE, leader_of=lambda self, request: self._schedules.partition_of(request.schedule.name))
+    @operation(
+        OPERATE,
+        restriction=restrictions.put_schedule,
+        leader_of=lambda self, request: self._schedules.partition_of(request.schedule.name),
+    )
     async def PutSchedule(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.put(request)
 
-    @operation(READ, leader_of=lambda self, request: self._schedules.first_partition(request))
+    @operation(
+        READ,
+        restriction=restrictions.list_schedules,
+        leader_of=lambda self, request: self._schedules.first_partition(request),
+    )
     async def ListSchedules(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
         _check_filter(request, "service")
         return await self._schedules.list(request)
 
-    @operation(READ, leader_of=_partition_of_schedule)
+    @operation(READ, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
     async def GetSchedule(self, request: pb.GetScheduleRequest) -> pb.ScheduleState:
         return self._schedules.get(request.name, request.next)
 
-    @operation(OPERATE, leader_of=_partition_of_schedule)
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
     async def DeleteSchedule(self, request: pb.ScheduleRequest) -> pb.DeleteScheduleResponse:
         await self._schedules.delete(request.name)
         return pb.DeleteScheduleResponse()
 
-    @operation(OPERATE, leader_of=_partition_of_schedule)
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
     async def PauseSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=True)
 
-    @operation(OPERATE, leader_of=_partition_of_schedule)
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
     async def ResumeSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
         return await self._schedules.pause(request.name, paused=False)
 
-    @operation(OPERATE, leader_of=_partition_of_schedule, idempotent=False)
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule, idempotent=False)
     async def RunSchedule(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
         return await self._schedules.run(request)
 
-    @operation(READ)
-    async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
-        return await self.query(request)
+    @operation(READ, restriction=restrictions.in_implementation)
+    async def Query(self, request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
+        return await self.query(request, caller)
 
     async def _query_as(self, statement: str, caller: Caller) -> pb.QueryResponse:
         return await self.execute(self.Query, pb.QueryRequest(statement=statement), caller)
@@ -516,7 +535,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
         status.backup.CopyFrom(backup)
         return status
 
-    @operation(READ, rest="GET /troubles")
+    @operation(READ, restriction=restrictions.list_troubles, rest="GET /troubles")
     async def ListTroubles(self, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
         """List what needs an operator's attention in the whole cluster."""
         return await self._troubles()
@@ -536,8 +555,10 @@ class AdminServicer(JobRpcs, AuditRpcs):
     # ------------------------------------------------------------ the cluster
 
     @operation(READ)
-    async def GetClusterStatus(self, request: pb.GetClusterStatusRequest) -> pb.ClusterStatus:
+    async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, caller: Caller) -> pb.ClusterStatus:
         status, problems = await asyncio.gather(self.cluster.status(), self._troubles())
+        if not caller.payloads:
+            redact(problems)
         status.findings.extend([*trouble_findings(problems.troubles), *self._unresponsive(problems)])
         status.findings.sort(key=lambda finding: -finding.severity)
         return status
@@ -606,23 +627,15 @@ class AdminServicer(JobRpcs, AuditRpcs):
         return await self.audit.run(caller.name, operation.name, request, work, operation.audit is Audit.PER_ITEM)
 
     async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
-        """Run an operation within the restrictions of the caller's token.
-
-        They are applied on this node, because a leader may run a release that does not know them.
-        """
-        if not caller.payloads:
-            raise Forbidden(caller.needs_payloads(operation.name))
-        if caller.services is None:
+        if not caller.is_restricted:
             return await self._run(operation, request, caller)
-        if operation.restriction is None:
-            raise Forbidden(caller.needs_all_services(operation.name))
-        call = RestrictedCall(
+        call = restrictions.RestrictedCall(
             caller,
+            self._node.catalog,
             run=lambda message: self._run(operation, message, caller),
             look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
         )
-        response: ResponseT = await operation.restriction(call, request)
-        return response
+        return await run_restricted(operation, request, call)
 
     async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation on this node, or on the leader of the partition that it concerns."""
@@ -681,7 +694,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ queries of the web UI, and helpers
 
-    async def history(self, minutes: int) -> tuple[int, list[Point], dict[str, Point]]:
+    async def history(self, minutes: int, caller: Caller) -> tuple[int, list[Point], dict[str, Point]]:
         """Return the merged invocation history of all nodes; see `merged`. Raises InvalidRequest."""
         if minutes not in RINGS:
             raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
@@ -689,7 +702,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
             self._node, self._node.maintenance.others, HISTORY_OF_NODE, str(minutes).encode()
         )
         encoded = [self._node.history.encoded(minutes), *(each for each in responses.values() if each is not None)]
-        return merged(minutes, encoded, time.time())
+        return merged(minutes, encoded, time.time(), caller.covers)
 
     async def _serve_history(self, request: bytes) -> bytes:
         return self._node.history.encoded(int(request))
@@ -739,7 +752,7 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-async def _no_queries(request: pb.QueryRequest) -> pb.QueryResponse:
+async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
     raise Unavailable("this node answers no queries")
 
 

@@ -115,7 +115,9 @@ class Point(msgspec.Struct):
     p99: int | None
 
 
-def merged(minutes: int, encoded: Iterable[bytes], now: float) -> tuple[int, list[Point], dict[str, Point]]:
+def merged(
+    minutes: int, encoded: Iterable[bytes], now: float, includes: Callable[[str], bool] = lambda service: True
+) -> tuple[int, list[Point], dict[str, Point]]:
     """Merge several nodes' rings. Return the interval in milliseconds, the points (oldest first) and each handler's
     total.
     """
@@ -130,8 +132,9 @@ def merged(minutes: int, encoded: Iterable[bytes], now: float) -> tuple[int, lis
             if not first <= number <= last:
                 continue
             for name, ended in slot.items():
-                points[number - first].add(ended)
-                handlers.setdefault(name, EndedCounts()).add(ended)
+                if includes(name.partition("/")[0]):
+                    points[number - first].add(ended)
+                    handlers.setdefault(name, EndedCounts()).add(ended)
     by_time = [_point((first + n) * seconds * 1_000, ended) for n, ended in enumerate(points)]
     busiest = sorted(handlers.items(), key=lambda item: -item[1].completed)
     return seconds * 1_000, by_time, {name: _point(0, ended) for name, ended in busiest}

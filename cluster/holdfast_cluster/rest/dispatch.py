@@ -148,7 +148,7 @@ def _check_restrictions(request: RestRequest) -> None:
         return
     if caller.services is not None and not (route.operations and all(each.restriction for each in route.operations)):
         raise Forbidden(caller.needs_all_services(f"{route.method} {route.path}"))
-    if not caller.payloads:
+    if not caller.payloads and not route.operations:
         raise Forbidden(caller.needs_payloads(f"{route.method} {route.path}"))
 
 

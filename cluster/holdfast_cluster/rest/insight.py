@@ -17,6 +17,7 @@ from holdfast_cluster.admin.invocations.journal_view import describe
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.metrics.history import Point
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
+from holdfast_cluster.routing.admin_error import Forbidden
 from holdfast_cluster.sql.query import Answer
 from holdfast_cluster.sql.scan.rows import time_text
 from holdfast_proto import admin_pb2 as pb
@@ -170,18 +171,20 @@ def _event(event: pb.InvocationEvent) -> InvocationEvent:
     }
 
 
-@ROUTES.add("GET", "/cluster-health")
+@ROUTES.add("GET", "/cluster-health", checks_caller=True)
 async def get_cluster_health(request: RestRequest) -> Reply[pb.ClusterStatus]:
     """Return the nodes and partitions. The findings omit problems of services, which /troubles lists."""
+    if request.caller.services is not None:
+        raise Forbidden(request.caller.needs_all_services("the status of the cluster"))
     return Reply(await request.admin.cluster.status())
 
 
-@ROUTES.add("GET", "/metrics/history")
+@ROUTES.add("GET", "/metrics/history", checks_caller=True)
 async def get_history(
     request: RestRequest, minutes: Annotated[int, Query("The length of the period: 15, 60 or 360.", 360)] = 15
 ) -> Reply[History]:
     """Return how many invocations ended and failed and how long they took, over time and by handler."""
-    step, points, handlers = await request.admin.history(minutes)
+    step, points, handlers = await request.admin.history(minutes, request.caller)
     by_handler: list[HandlerHistory] = [{"target": name, **_point(point)} for name, point in handlers.items()]
     return Reply(History(step=step, points=[_point(point) for point in points], handlers=by_handler))
 
@@ -190,7 +193,7 @@ def _point(point: Point) -> HistoryPoint:
     return HistoryPoint(at=point.at, completed=point.completed, failed=point.failed, p50=point.p50, p99=point.p99)
 
 
-@ROUTES.add("GET", "/changes")
+@ROUTES.add("GET", "/changes", checks_caller=True)
 async def wait_for_change(
     request: RestRequest, after: Annotated[str | None, Query("The mark of an earlier response.")] = None
 ) -> Reply[ChangeMark]:
@@ -209,7 +212,7 @@ async def run_query(request: RestRequest, body: Statement) -> Reply[Rows]:
 
 async def query_reply(request: RestRequest, statement: str, in_json: bool = True) -> Reply[Rows]:
     """Run a statement, and return its rows and the partitions that did not answer. Raises AdminError."""
-    body, missing = await request.queries.run(statement, partial(_encode, in_json))
+    body, missing = await request.queries.run(statement, partial(_encode, in_json), request.caller)
     headers = {"content-type": "application/json" if in_json else ARROW}
     if missing:
         headers["x-holdfast-missing-partitions"] = ",".join(map(str, sorted(missing)))

@@ -8,6 +8,8 @@ import msgspec
 
 ANONYMOUS = "anonymous"
 """The caller's name on a node that requires no tokens."""
+HIDDEN = "(hidden)"
+"""What a caller gets instead of a value that it may not see."""
 
 
 class Caller(msgspec.Struct, frozen=True):

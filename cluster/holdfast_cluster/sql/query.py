@@ -36,6 +36,7 @@ from holdfast_cluster.routing.admin_error import (
     ResourceExhausted,
     Unavailable,
 )
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import (
     COLUMNS,
@@ -50,6 +51,7 @@ from holdfast_cluster.sql.columns import (
 from holdfast_cluster.sql.scan.pages import ID_COLUMNS, Filter, Page, Scan, lookup_of, read_page
 from holdfast_cluster.sql.scan.rows import ROWS, PartitionView, id_text, signed, time_text
 from holdfast_cluster.sql.scan.time_order import TimeOrderPage, TimeOrderRequest, read_time_order_page
+from holdfast_cluster.sql.visibility import Visibility
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import format_rate
@@ -123,17 +125,19 @@ class Queries:
         """Threads for other nodes' requests. With one shared pool, two nodes could deadlock."""
         self._running = 0
 
-    async def run(self, statement: str, encode: Callable[[Answer], T], *, seconds_max: float = SECONDS_MAX) -> T:
-        """Run a statement, and call ``encode`` on its result in the query's thread.
+    async def run(
+        self, statement: str, encode: Callable[[Answer], T], caller: Caller, *, seconds_max: float = SECONDS_MAX
+    ) -> T:
+        """Run a statement over what ``caller`` may see, and call ``encode`` on its result in the query's thread.
 
-        Raises InvalidRequest or ResourceExhausted."""
+        Raises InvalidRequest, Forbidden or ResourceExhausted."""
         if self._running >= QUERIES_MAX + WAITING_MAX:
             raise ResourceExhausted(f"{self._running} queries are already in progress; try again later")
         query = _Query(self, asyncio.get_running_loop())
         self._running += 1
         try:
             await query.open_in_advance(statement)
-            work = partial(query.run, statement, encode, seconds_max)
+            work = partial(query.run, statement, encode, caller, seconds_max)
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except QueryError as error:
             raise InvalidRequest(str(error)) from None
@@ -141,7 +145,7 @@ class Queries:
             self._running -= 1
             query.close()
 
-    async def answer(self, request: pb.QueryRequest) -> pb.QueryResponse:
+    async def answer(self, request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
         """Handle the Query rpc. Raises InvalidRequest or ResourceExhausted."""
 
         def encoded(answer: Answer) -> pb.QueryResponse:
@@ -151,7 +155,7 @@ class Queries:
             columns = [column.name for column in answer.result.columns]
             return pb.QueryResponse(columns=columns, rows=as_lists(answer.result), missing=missing)
 
-        return await self.run(request.statement, encoded)
+        return await self.run(request.statement, encoded, caller)
 
     async def serve_rows(self, request: bytes) -> bytes:
         """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
@@ -306,13 +310,24 @@ class _Query:
             if part is not None:
                 part.view.close()
 
-    def run(self, statement: str, encode: Callable[[Answer], T], seconds_max: float) -> T:
+    def run(self, statement: str, encode: Callable[[Answer], T], caller: Caller, seconds_max: float) -> T:
         """Run the statement. Raises QueryError or AdminError."""
         from holdfast_cluster.sql.engine import run  # Imported on first use, because SQLite takes 3 MiB.
 
         self._deadline = time.monotonic() + seconds_max
-        result = run(statement, partial(with_callers, self._fetch), seconds_max, newest=self._newest)
+        fetch = partial(with_callers, self._fetch)
+        if caller.is_restricted:
+            view = Visibility(fetch, caller, self._queries.catalog.services)
+            result = run(statement, view.visible_rows, seconds_max, newest=partial(self._newest_visible, view))
+        else:
+            result = run(statement, fetch, seconds_max, newest=self._newest)
         return encode(Answer(result, self._missing))
+
+    def _newest_visible(
+        self, view: Visibility, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool
+    ) -> tuple[int, Iterator[str]]:
+        """Like `_newest`, but partitions apply no part of the OFFSET, because they would count hidden rows too."""
+        return self._newest(table, view.for_partitions(table, filters), 0, oldest)
 
     def _newest(self, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool) -> tuple[int, Iterator[str]]:
         """Implement `engine.Newest`: return how much of the OFFSET ``skipped`` was applied, and the ids by time."""

@@ -7,7 +7,7 @@ from functools import partial
 from holdfast_cluster.sql.callers import with_callers
 from holdfast_cluster.sql.columns import COLUMNS, ROW_COUNT
 from holdfast_cluster.sql.engine import run
-from holdfast_cluster.sql.scan.pages import _test
+from holdfast_cluster.sql.scan.pages import value_test
 
 
 class Twins:
@@ -24,7 +24,7 @@ class Twins:
             self.plain.executemany(f"insert into {table} values ({', '.join('?' * len(names))})", values)
 
     def passing(self, table, filters):
-        tests = [(item.column, _test(table, item)) for item in filters]
+        tests = [(item.column, value_test(table, item)) for item in filters]
         return [row for row in self.tables[table] if all(test(row.get(column)) for column, test in tests)]
 
     def fetch(self, table, columns, filters):

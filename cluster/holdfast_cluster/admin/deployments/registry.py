@@ -276,13 +276,13 @@ class DeploymentAdmin:
                 await self._change(lambda request: PutDocument(REMOVED_VERSION + version, b"removed", request))
             reply = await self._change(lambda request: RemoveDeployment(deployment_id, request))
         if reply.outcome is Outcome.NOT_FOUND:
-            raise _unknown(deployment_id)
+            raise unknown_deployment(deployment_id)
 
     def deployment(self, deployment_id: str) -> Deployment:
         """Return the deployment with this id. Raises NotFound."""
         found = self._host.catalog.deployments.get(deployment_id)
         if found is None:
-            raise _unknown(deployment_id)
+            raise unknown_deployment(deployment_id)
         return found
 
     def service(self, name: str) -> RegisteredService:
@@ -427,7 +427,7 @@ def _checked_metadata(metadata: Mapping[str, str]) -> Metadata:
     return tuple(sorted(metadata.items()))
 
 
-def _unknown(deployment_id: str) -> NotFound:
+def unknown_deployment(deployment_id: str) -> NotFound:
     return NotFound(f"deployment {deployment_id[:80]!r} is not registered")
 
 

@@ -154,6 +154,13 @@ def first_partition(request: admin_pb2.ListInvocationsRequest, count: int) -> in
     return min(_start(request, _only_partition(request, count)).partition, count - 1)
 
 
+def token_after(request: admin_pb2.ListInvocationsRequest, invocation: admin_pb2.Invocation) -> str:
+    """Return the token of the page that starts after one of the invocations that ``request`` has found."""
+    running, invocation_id = _start(request, None).running, decode_invocation_id(invocation.id)
+    sub = invocation_id if running else t.sortable_id(invocation_id)
+    return Position(invocation.partition, sub + b"\x00", running).token()
+
+
 def _start(request: admin_pb2.ListInvocationsRequest, only: int | None) -> Position:
     if request.page_token:
         return Position.of_token(request.page_token)

@@ -186,8 +186,7 @@ async def steer_many(
         raise InvalidRequest(
             f"method {method[:80]!r} can't be applied to invocations; use one such as CancelInvocation"
         )
-    if len(ids) > IDS_MAX:
-        raise InvalidRequest(f"there are {len(ids):,} ids, the limit is {IDS_MAX:,}")
+    check_id_count(ids)
     message: type[Any] = getattr(pb, pb.DESCRIPTOR.services_by_name["Admin"].methods_by_name[method].input_type.name)
     known = message.DESCRIPTOR.fields_by_name
     options = {field.name: value for field, value in request.ListFields() if field.name in known}
@@ -223,6 +222,11 @@ async def steer_many(
     rest = [each for each in unique if each not in found]
     found.update(zip(rest, await run_in_batches(rest, one), strict=True))
     return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])
+
+
+def check_id_count(ids: Sequence[str]) -> None:
+    if len(ids) > IDS_MAX:
+        raise InvalidRequest(f"there are {len(ids):,} ids, the limit is {IDS_MAX:,}")
 
 
 async def _steer_wave(

@@ -188,13 +188,13 @@ class ScheduleAdmin:
     def _row(self, name: str) -> Schedule:
         found = self._partition(name).storage.get(t.SCHEDULES, b"", schedule_id(name))
         if found is None:
-            raise _unknown(name)
+            raise unknown_schedule(name)
         return found
 
     async def _submit(self, name: str, command_of: Callable[[int], Command]) -> Reply:
         reply = await submit_command(self._partition(name), command_of)
         if reply.outcome is Outcome.NOT_FOUND:
-            raise _unknown(name)
+            raise unknown_schedule(name)
         return reply
 
 
@@ -262,7 +262,7 @@ def _next_due_times(row: Schedule, recurrence: Recurrence, count: int) -> list[i
     return list(islice(recurrence.between(row.done_ms, t.TIME_MS_MAX), count))
 
 
-def _unknown(name: str) -> NotFound:
+def unknown_schedule(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[:80]!r}")
 
 

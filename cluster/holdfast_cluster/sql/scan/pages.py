@@ -146,7 +146,7 @@ def _matching_rows(part: PartitionView, scan: Scan) -> Batches:
 
 def all_pass(part: PartitionView, table: str, filters: Sequence[Filter]) -> Callable[[Any], bool]:
     read = ROWS[table].read
-    tests = [(read.get(item.column, _null), _test(table, item)) for item in filters]
+    tests = [(read.get(item.column, _null), value_test(table, item)) for item in filters]
     if table in INVOCATIONS and len(filters) == 1 and filters[0].column == "created_at":
         bound = _milliseconds(as_moment(filters[0].values[0]))
         # Comparing integers avoids formatting a time for each row.
@@ -206,7 +206,7 @@ def _null(_: PartitionView, item: Any) -> None:
     return None
 
 
-def _test(table: str, item: Filter) -> Callable[[Value], bool]:
+def value_test(table: str, item: Filter) -> Callable[[Value], bool]:
     type = next(column.type for column in COLUMNS[table] if column.name == item.column)
     values = tuple(as_moment(value) for value in item.values) if type is Type.TIME else item.values
     if item.operator == "=":

@@ -10,7 +10,7 @@ from holdfast_proto.installation import install_hint, missing_extra
 SUPPORTED = {
     "pydantic-ai": ("pydantic-ai-slim", "2.82", "3"),
     "openai-agents": ("openai-agents", "0.28", "0.29"),
-    "langgraph": ("langgraph", "1.3.6", "2"),
+    "langgraph": ("langgraph", "1.3.6", "1.4"),
 }
 """For each extra: its distribution, the oldest supported version, and the first unsupported one. A test compares them
 with pyproject.toml, which does not bind a user who installs the framework without the extra."""

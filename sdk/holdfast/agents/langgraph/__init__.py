@@ -1,0 +1,22 @@
+"""Makes a LangGraph graph durable: a compiled ``StateGraph``, an agent of ``create_agent``, or an ``@entrypoint``::
+
+    from holdfast.agents.langgraph import durable
+
+    assistant = durable(graph)
+
+    @travel.handler
+    async def ask(ctx: Context, question: str) -> str:
+        state = await assistant.ainvoke({"messages": [("user", question)]})
+        return state["messages"][-1].text
+
+Each node, router, tool call and task is a step, and each ``interrupt`` is a request for approval.
+"""
+
+from holdfast.agents._versions import require_framework
+
+require_framework(__name__, "langgraph")
+
+from holdfast.agents.langgraph._durable import DurableGraph, durable  # noqa: E402
+from holdfast.agents.langgraph._options import GraphOptions  # noqa: E402
+
+__all__ = ["DurableGraph", "GraphOptions", "durable"]

@@ -1,0 +1,244 @@
+"""The checkpointers that the adapter gives to graphs: one inside a step, and one in the handler."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import zlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, cast
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+)
+
+from holdfast import TerminalError, last_progress, record_progress
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._steps import AgentSteps
+from holdfast.agents._values import decode, encode
+from holdfast.agents.langgraph._internals import STATUS_CHANNELS
+
+STEP_NAMESPACE = "step:0"
+"""The ``checkpoint_ns`` in every step. It is constant, so the ids of interrupts are the same in each execution."""
+
+_logger = logging.getLogger("holdfast.agents")
+
+
+class NestedCheckpoints(BaseCheckpointSaver[int]):
+    """Holds the checkpoints of the graphs and tasks that a node's function calls.
+
+    A step can't start other steps. Instead, these checkpoints are recorded as the step's progress, and with an
+    interrupt, so that the next execution of the node resumes the nested graphs where they stopped.
+    """
+
+    def __init__(self, content: bytes) -> None:
+        """Create it in the step. ``content`` is the `dump` of the execution that ended with an interrupt, if any."""
+        super().__init__()
+        self._loop = asyncio.get_running_loop()
+        self._is_too_large = False
+        self._lock = threading.Lock()
+        self._checkpoints: dict[str, dict[str, str]] = {}  # by namespace and id, oldest first
+        self._writes: dict[str, dict[str, dict[str, str]]] = {}  # by namespace, checkpoint id and task id
+        if (progress := last_progress(bytes)) is not None:
+            content = zlib.decompress(progress)
+        if content:
+            self._checkpoints, self._writes = decode(content)
+
+    def dump(self) -> bytes:
+        with self._lock:
+            return encode([self._checkpoints, self._writes]) if self._checkpoints else b""
+
+    def _record(self) -> None:
+        """Record the progress without waiting for the node, like LangGraph's default durability. A nested graph's
+        thread must not wait: an ``async def`` that calls ``invoke`` blocks the event loop until that thread ends."""
+        try:
+            record_progress(zlib.compress(self.dump()))
+        except TerminalError as error:
+            if not self._is_too_large:
+                _logger.warning("after a crash, a graph that this step calls will repeat finished nodes: %s", error)
+            self._is_too_large = True
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        namespace, wanted = _address(config)
+        if not namespace.startswith(STEP_NAMESPACE):
+            raise TerminalError(
+                "a graph that is compiled with checkpointer=True can't keep its state when a node or tool calls it: "
+                "add it to the outer graph as a node",
+                code=FRAMEWORK_ERROR_CODE,
+            )
+        with self._lock:
+            stored = self._checkpoints.get(namespace, {})
+            if (found := wanted or max(stored, default="")) not in stored:
+                return None
+            checkpoint, metadata, parent = _from_text(stored[found])
+            tasks = self._writes.get(namespace, {}).get(found, {})
+            writes = [(task, channel, value) for task, text in tasks.items() for channel, value in _from_text(text)]
+        parent_config = _config(namespace, parent) if parent in stored else None
+        return CheckpointTuple(_config(namespace, found), checkpoint, metadata, parent_config, writes)
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        namespace, parent = _address(config)
+        text = _to_text([checkpoint, metadata, parent])
+        with self._lock:
+            stored, writes = self._checkpoints.setdefault(namespace, {}), self._writes.setdefault(namespace, {})
+            if not metadata.get("counters_since_delta_snapshot"):  # Only a DeltaChannel reads earlier checkpoints.
+                for earlier in stored.keys() - {checkpoint["id"]}:
+                    del stored[earlier]
+                    writes.pop(earlier, None)
+            stored[checkpoint["id"]] = text
+        self._loop.call_soon_threadsafe(self._record)
+        return _config(namespace, checkpoint["id"])
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store the writes of a finished task. An unfinished one starts again, and gets its answers from `Answers`."""
+        if any(channel in STATUS_CHANNELS[1:] for channel, _ in writes):
+            return
+        namespace, checkpoint = _address(config)
+        text = _to_text([write for write in writes if write[0] not in STATUS_CHANNELS])
+        with self._lock:
+            self._writes.setdefault(namespace, {}).setdefault(checkpoint, {})[task_id] = text
+        self._loop.call_soon_threadsafe(self._record)
+
+    def get_transcript(self, *, config: RunnableConfig, ref: Any) -> Any:
+        raise TerminalError(
+            "a graph with a TranscriptChannel can't be resumed when a node or tool calls it: add it to the outer graph "
+            "as a node",
+            code=FRAMEWORK_ERROR_CODE,
+        )
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return self.get_tuple(config)
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        return self.put(config, checkpoint, metadata, new_versions)
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        self.put_writes(config, writes, task_id, task_path)
+
+
+class ThreadCheckpoints(BaseCheckpointSaver[Any]):
+    """Stands in for a graph's own checkpointer in the handler, and uses it only in steps.
+
+    The journal already makes the run durable, so the checkpointer only carries a thread from one run to the next. Its
+    writes are buffered for one step, because they refer to each other by ids that differ on replay.
+    """
+
+    def __init__(self, saver: BaseCheckpointSaver[Any], steps: AgentSteps) -> None:
+        super().__init__(serde=saver.serde)
+        self._saver = saver
+        self._steps = steps
+        self._unsaved: list[tuple[str, tuple[Any, ...]]] = []  # the method and its arguments
+
+    def get_next_version(self, current: Any, channel: None) -> Any:
+        return self._saver.get_next_version(current, channel)
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        async def load() -> CheckpointTuple | None:
+            if (saved := await self._call("get_tuple", config)) is None:
+                return None
+            parent = saved.parent_config and _without_extras(saved.parent_config)
+            return cast("CheckpointTuple", saved._replace(config=_without_extras(saved.config), parent_config=parent))
+
+        return cast("CheckpointTuple | None", await self._load(load)) if _outlives_run(config) else None
+
+    async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Mapping[str, Any]:
+        if not _outlives_run(config):
+            return {channel: {"writes": []} for channel in channels}
+        history = await self._load(lambda: self._call("get_delta_channel_history", config=config, channels=channels))
+        return cast("Mapping[str, Any]", history)
+
+    async def aget_transcript(self, *, config: RunnableConfig, ref: Any) -> Any:
+        return await self._load(lambda: self._call("get_transcript", config=config, ref=ref))
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        if _outlives_run(config):
+            self._unsaved.append(("put", (config, checkpoint, metadata, new_versions)))
+        return _without_extras(config, checkpoint_id=checkpoint["id"])
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        if _outlives_run(config):
+            self._unsaved.append(("put_writes", (config, list(writes), task_id, task_path)))
+
+    async def save(self) -> None:
+        """Pass the buffered writes to the checkpointer."""
+        unsaved, self._unsaved = self._unsaved, []
+
+        async def run() -> bytes:
+            for method, arguments in unsaved:
+                await self._call(method, *arguments)
+            return b""
+
+        if unsaved:
+            await self._steps.other("save thread", run)
+
+    async def _load(self, read: Callable[[], Awaitable[Any]]) -> Any:
+        async def run() -> bytes:
+            return encode(await read())
+
+        await self.save()  # A subgraph with checkpointer=True may run several times.
+        return decode(await self._steps.other("load thread", run))
+
+    async def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return await getattr(self._saver, f"a{method}")(*args, **kwargs)
+        except NotImplementedError:  # Some checkpointers, such as SqliteSaver, have only blocking methods.
+            return await asyncio.to_thread(getattr(self._saver, method), *args, **kwargs)
+
+
+def _address(config: RunnableConfig) -> tuple[str, str]:
+    """Return the namespace and the id of the checkpoint that a config selects. The id is "" for the latest."""
+    configurable = config.get("configurable", {})
+    return configurable.get("checkpoint_ns", ""), configurable.get("checkpoint_id") or ""
+
+
+def _config(namespace: str, checkpoint: str) -> RunnableConfig:
+    return {"configurable": {"checkpoint_ns": namespace, "checkpoint_id": checkpoint}}
+
+
+def _outlives_run(config: RunnableConfig) -> bool:
+    """Return whether a later run can read this checkpoint. The namespace of most subgraphs contains a task's id."""
+    return ":" not in _address(config)[0]
+
+
+def _without_extras(config: RunnableConfig, **replaced: str) -> RunnableConfig:
+    configurable = {**config.get("configurable", {}), **replaced}
+    keys = ("thread_id", "checkpoint_ns", "checkpoint_id")
+    return {"configurable": {key: configurable[key] for key in keys if key in configurable}}
+
+
+def _to_text(value: Any) -> str:
+    return encode(value).decode(errors="surrogatepass")
+
+
+def _from_text(text: str) -> Any:
+    return decode(text.encode(errors="surrogatepass"))

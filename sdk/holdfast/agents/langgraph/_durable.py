@@ -1,0 +1,183 @@
+"""The entry points of a durable graph."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
+from contextlib import aclosing, contextmanager
+from typing import Any, Unpack, cast
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, messages_from_dict
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.pregel import Pregel
+from langgraph.types import Command
+from pydantic_core import to_jsonable_python
+
+from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, UsageError
+from holdfast.adapters import current_context, inline_executor, skip_frames
+from holdfast.agents._errors import terminal_errors
+from holdfast.agents._options import check_tool_names
+from holdfast.agents._steps import AgentSteps
+from holdfast.agents._turn import Approver, TurnResult
+from holdfast.agents.langgraph import _internals as private
+from holdfast.agents.langgraph._checkpoints import ThreadCheckpoints
+from holdfast.agents.langgraph._execution import breakpoints_refused
+from holdfast.agents.langgraph._graph import Graph, GraphBuilder
+from holdfast.agents.langgraph._messages import name_input, with_stable_ids
+from holdfast.agents.langgraph._options import GraphOptions, check_graph_options, check_node_names
+from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
+
+STREAM_MODES = ("values", "updates", "messages", "custom")
+"""The modes whose items can be produced again on replay."""
+
+skip_frames("langgraph", "langchain_core")
+
+
+def durable(graph: Pregel[Any, Any, Any, Any], **options: Unpack[GraphOptions]) -> DurableGraph:
+    """Return a durable version of a compiled graph, which itself is not changed. `GraphOptions` lists the options.
+
+    Raises DefinitionError for an invalid option, and for a graph with a cache or with static breakpoints.
+    """
+    return DurableGraph(graph, options)
+
+
+class DurableGraph:
+    """A graph whose nodes are steps when a handler runs it. In a step and outside of handlers, it runs unchanged."""
+
+    def __init__(self, graph: Graph, options: GraphOptions) -> None:
+        if not isinstance(cast("object", graph), Pregel):
+            hint = ": call its compile()" if hasattr(graph, "compile") else ""
+            raise DefinitionError(f"durable takes a compiled graph or an entrypoint, got {type(graph).__name__}{hint}")
+        check_graph_options(options)
+        self.graph = graph
+        """The original graph."""
+        self._options = options
+        builder = GraphBuilder()
+        self._twin: Any = builder.build(graph)
+        if builder.nodes is not None:
+            check_node_names(options, builder.nodes)
+        if builder.tools is not None:
+            check_tool_names(options, builder.tools)
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        """Run the graph to its end, through all its interrupts. The arguments are those of LangGraph's ``ainvoke``."""
+        if (ctx := current_context()) is None:
+            return await self.graph.ainvoke(input, config, **kwargs)
+        return await self._invoke(_Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs))
+
+    async def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncIterator[Any]:
+        """Run the graph like `ainvoke`, and yield what LangGraph's ``astream`` yields, also on replay.
+
+        A node's messages and custom items arrive whole, when its step ends. Its tokens go to the invocation's stream.
+        """
+        if (ctx := current_context()) is None:
+            async with aclosing(cast("AsyncGenerator[Any]", self.graph.astream(input, config, **kwargs))) as items:
+                async for item in items:
+                    yield item
+            return
+        call = _Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs)
+        with node_tasks(self._twin, call.config) as inner:
+            async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
+                while True:
+                    with _in_handler():  # The caller's code between two items is not part of the graph.
+                        item = await anext(items, call)
+                    if item is call:
+                        break
+                    yield item
+        await call.finish()
+
+    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+        """Run a turn of a conversation, whose history takes the place of the graph's checkpointer."""
+        if "messages" not in self.graph.channels:
+            raise UsageError(f"a conversation needs a graph whose state has messages, but {self.graph.name} has none")
+        question = HumanMessage(message, id=str(ctx.uuid()))
+        given = [*messages_from_dict(history), question]
+        steps = AgentSteps(ctx, self._options, approve)
+        state = await self._invoke(_Call(self._twin, steps, {"messages": given}, None, {}, uses_thread=False))
+        known = {each.id for each in given}
+        added: list[BaseMessage] = [each for each in state["messages"] if each.id not in known]
+        output = state.get("structured_response")
+        if output is None:
+            output = str(added[-1].text) if added else ""
+        return TurnResult(to_jsonable_python(output), [_history_item(each) for each in (question, *added)])
+
+    async def _invoke(self, call: _Call) -> Any:
+        with node_tasks(self._twin, call.config) as config, _in_handler():
+            result = await self._twin.ainvoke(call.input, config, **call.kwargs)
+        await call.finish()
+        return result
+
+
+class _Call:
+    """The checked arguments with which a handler runs the copy of the graph."""
+
+    def __init__(
+        self,
+        graph: Graph,
+        steps: AgentSteps,
+        input: Any,
+        config: RunnableConfig | None,
+        kwargs: dict[str, Any],
+        uses_thread: bool = True,
+    ) -> None:
+        modes = _check_arguments(input, kwargs)
+        self._run = GraphRun(steps, records_custom="custom" in modes)
+        self._thread: ThreadCheckpoints | None = None
+        config = config or {}
+        configurable = config.get("configurable", {})
+        self.kwargs = kwargs
+        if uses_thread and isinstance(graph.checkpointer, BaseCheckpointSaver):
+            if "thread_id" not in private.ensure_config(graph.config, config).get("configurable", {}):
+                raise UsageError(
+                    f"the graph {graph.name} has a checkpointer, so it needs a thread, as in "
+                    '{"configurable": {"thread_id": ctx.id}}; a durable graph also works without a checkpointer'
+                )
+            self._thread = ThreadCheckpoints(cast("BaseCheckpointSaver[Any]", graph.checkpointer), steps)  # pyright: ignore[reportUnknownMemberType]
+            self.kwargs = kwargs | {"durability": "exit"}
+        own = {RUN: self._run, private.CHECKPOINTER: self._thread}
+        self.config: RunnableConfig = {**config, "configurable": configurable | own}
+        with _in_handler():
+            self.input = name_input(steps.ctx, graph.channels, with_stable_ids(steps.ctx, input))
+
+    async def finish(self) -> None:
+        """Complete a run that the graph has ended without an error."""
+        self._run.failures.check()
+        if self._thread is not None:
+            await self._thread.save()
+
+
+def _check_arguments(input: Any, kwargs: dict[str, Any]) -> Sequence[str]:
+    """Raise UsageError for arguments that a durable run can't honour. Return the stream modes."""
+    if isinstance(input, Command) and cast("Command[Any]", input).resume is not None:
+        raise UsageError("a durable graph is not resumed with a Command: it waits, so resolve the pending approval")
+    if kwargs.get("interrupt_before") or kwargs.get("interrupt_after"):
+        raise breakpoints_refused("this run of the graph", UsageError)
+    if kwargs.get("durability") not in (None, "exit"):
+        raise UsageError("a durable graph takes no durability: each node is recorded, and a thread is saved at the end")
+    if kwargs.get("control") is not None:
+        raise UsageError("a durable graph takes no control, which a replay could not follow: cancel the invocation")
+    given: str | Sequence[str] = kwargs.get("stream_mode") or ()
+    modes = [given] if isinstance(given, str) else given
+    if unknown := [mode for mode in modes if mode not in STREAM_MODES]:
+        raise UsageError(f"a durable graph has no stream mode {unknown[0]!r}; its modes are {', '.join(STREAM_MODES)}")
+    return modes
+
+
+@contextmanager
+def _in_handler() -> Generator[None]:
+    """Run code of the graph. All its IO is in steps, so each replay would repeat any error that it raises."""
+    with inline_executor():
+        try:
+            yield
+        except (UsageError, NotDurable, InvalidValue, RetryableError):
+            raise
+        except Exception:
+            with terminal_errors(Exception):
+                raise
+
+
+def _history_item(message: BaseMessage) -> dict[str, Any]:
+    """Return a message in the format of LangChain's ``message_to_dict``, without its empty fields."""
+    fields = message.model_dump(exclude_defaults=True) | {"content": message.content}
+    kind = "ai" if isinstance(message, AIMessage) else message.type
+    return {"type": kind, "data": to_jsonable_python(fields, serialize_unknown=True, bytes_mode="base64")}

@@ -1,0 +1,180 @@
+"""One execution of a node, router, tool call or task, inside its step.
+
+The function gets a config of its own, through which nothing reaches the handler. What it writes, streams or changes is
+collected in an outcome, which is the step's result. The outcome is a dict with these keys, each omitted if empty:
+
+* ``result``, or ``command`` for the parent graph, or ``interrupts``, or an ``invalid`` answer's id and problem;
+* ``nested``: the checkpoints of nested graphs, with the last two;
+* ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
+* ``state``, ``messages`` and ``context``: what was changed in place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, is_dataclass
+from typing import Any, cast
+
+from langchain_core.exceptions import ModelError, OutputParserException
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.config import get_config
+from langgraph.errors import GraphInterrupt, GraphRecursionError, InvalidUpdateError, ParentCommand, is_invalid_resume
+from langgraph.func import entrypoint, task
+from langgraph.runtime import Runtime
+from pydantic import BaseModel
+
+from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
+from holdfast.agents._changes import Shared
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._values import encode
+from holdfast.agents.langgraph import _internals as private
+from holdfast.agents.langgraph._callbacks import step_callbacks
+from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
+from holdfast.agents.langgraph._interrupts import Answers
+from holdfast.agents.langgraph._messages import MessageEdits, name_result
+from holdfast.agents.langgraph._options import NodePolicy
+
+Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
+"""What a step executes: a function of the input and the config."""
+
+_START_TASK = "__holdfast_start_task"
+
+
+@dataclass
+class Work:
+    """A function that runs as a step, and as a further step after each answer to its interrupts."""
+
+    name: str
+    function: Function
+    input: Shared[Any]
+    context: Shared[Any]
+    config: RunnableConfig
+    policy: NodePolicy
+    answers: Answers
+    task_id: str
+    """Replaces LangGraph's random id, which functions use as an idempotency key."""
+    raises: tuple[type[Exception], ...]
+    emits_text: bool
+    records_custom: bool
+    nested: bytes = b""
+    """The checkpoints of nested graphs at the latest interrupt."""
+
+    async def execute(self) -> bytes:
+        """Call the function, and return the encoded outcome."""
+        state, context = self.input.draft(), self.context.draft()
+        edits, nested = MessageEdits(state.value), NestedCheckpoints(self.nested)
+        writes: list[tuple[str, Any]] = []
+        custom: list[Any] = []
+        config = self._config(context.value, nested, writes, custom)
+        var_child_runnable_config.set(config)
+        try:
+            # LangGraph ignores assignments to the fields of a state, unless the node returns them.
+            has_fields = isinstance(state.value, dict | BaseModel) or is_dataclass(state.value)
+            outcome = await self._call(copy.copy(state.value) if has_fields else state.value, config)
+            if "result" in outcome or "command" in outcome:  # Otherwise the next execution makes the changes again.
+                writes = [write for write in writes if write[0] not in private.STATUS_CHANNELS]
+                outcome |= {"writes": writes, "messages": edits.edited(), "context": context.changes()}
+                outcome["state"] = state.changes()
+            else:
+                outcome["nested"] = nested.dump()
+            outcome["custom"] = custom
+            return encode({key: value for key, value in outcome.items() if key == "result" or value})
+        except InvalidValue as error:
+            raise TerminalError(f"{self.name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
+        finally:
+            edits.undo()
+
+    async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
+        try:
+            result = await self.function(state, config)
+        except ParentCommand as bubble:
+            return {"command": bubble.args[0]}
+        except GraphInterrupt as bubble:
+            if not bubble.args[0]:
+                raise breakpoints_refused(f"a graph that {self.name} calls", UsageError) from None
+            return {"interrupts": list(bubble.args[0])}
+        except Exception as error:
+            if is_invalid_resume(error):
+                return {"invalid": [self.answers.last_used, str(error)]}
+            if self._is_terminal(error):
+                raise as_terminal(error, status_of(error) or FRAMEWORK_ERROR_CODE) from error
+            raise
+        name_result(result)
+        return {"result": result}
+
+    def _is_terminal(self, error: Exception) -> bool:
+        if isinstance(error, TerminalError | RetryableError | UsageError | InvalidValue):
+            return False
+        if self.policy.retries:
+            return not self.policy.covers(error)
+        if isinstance(error, ModelError):
+            return not error.is_retryable and status_of(error) is None  # The status is classified as for any model.
+        repeated = (GraphRecursionError, InvalidUpdateError, OutputParserException, *self.raises)
+        return isinstance(error, repeated) or type(error).__module__.startswith("langchain.agents.")
+
+    def _config(
+        self, context: Any, nested: NestedCheckpoints, writes: list[tuple[str, Any]], custom: list[Any]
+    ) -> RunnableConfig:
+        outer = self.config.get("configurable", {})
+        runtime: Runtime[Any] = outer[private.RUNTIME]
+        runtime = runtime.override(context=context, stream_writer=custom.append if self.records_custom else _discard)
+        configurable = {
+            key: value for key, value in outer.items() if not key.startswith("__") or key in private.READ_ONLY_KEYS
+        } | {
+            "checkpoint_ns": STEP_NAMESPACE,
+            "checkpoint_map": {},
+            private.TASK_ID: self.task_id,
+            private.RUNTIME: runtime.patch_execution_info(task_id=self.task_id),
+            private.SEND: writes.extend,
+            private.SCRATCHPAD: private.scratchpad(outer[private.SCRATCHPAD], self.answers.next_answer),
+            private.CHECKPOINTER: nested,
+            private.RESUMING: True,
+            private.CALL: _NestedTasks(self.answers),
+        }
+        callbacks = step_callbacks(self.config, self.emits_text)
+        return {**self.config, "callbacks": callbacks, "configurable": configurable}
+
+
+class _NestedTasks:
+    """Runs each ``@task`` that a step calls as a nested graph, so that its result is among the nested checkpoints."""
+
+    def __init__(self, answers: Answers) -> None:
+        self._answers = answers
+        self._loop = asyncio.get_running_loop()
+        self._numbers = itertools.count()
+
+    def __call__(self, function: Any, arguments: tuple[Any, Any], *, callbacks: Any, **policies: Any) -> Any:
+        config = get_config()
+        outer = config.get("configurable", {})
+        configurable = outer | {
+            "checkpoint_ns": f"{STEP_NAMESPACE}|task:{next(self._numbers)}",
+            private.SCRATCHPAD: private.scratchpad(outer[private.SCRATCHPAD], self._answers.next_answer),
+            _START_TASK: lambda: task(function, **policies)(*arguments[0], **arguments[1]),
+        }
+        call = _task_graph.ainvoke(True, {**config, "callbacks": callbacks, "configurable": configurable})
+        try:
+            return asyncio.get_running_loop().create_task(call)
+        except RuntimeError:  # The caller is a plain function, in a thread.
+            return asyncio.run_coroutine_threadsafe(call, self._loop)
+
+
+async def _run_task(_: bool, config: RunnableConfig) -> Any:
+    return await config.get("configurable", {})[_START_TASK]()
+
+
+_task_graph = cast("Any", entrypoint()(_run_task))
+
+
+def breakpoints_refused(graph: str, kind: type[Exception]) -> Exception:
+    return kind(
+        f"{graph} has interrupt_before or interrupt_after, which are not supported: call interrupt() in the node, or "
+        "use HumanInTheLoopMiddleware"
+    )
+
+
+def _discard(_: object) -> None:
+    """The stream writer of a run that does not stream custom items."""

@@ -1,0 +1,108 @@
+"""The private names of LangGraph that the adapter needs. No other module imports one.
+
+LangGraph has no extension point for running a node elsewhere. Its middleware exists only for ``create_agent``, and a
+checkpointer can neither name a step nor retry it. So the adapter replaces the runnables in a copy of the compiled
+graph, and passes its own functions under the private keys of a node's config. It supports one minor version.
+"""
+
+# pyright: reportPrivateUsage=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
+
+from langchain_core.runnables import Runnable
+from langgraph._internal import _constants
+from langgraph._internal._config import ensure_config, recast_checkpoint_ns
+from langgraph._internal._runnable import RunnableCallable
+from langgraph._internal._scratchpad import PregelScratchpad
+from langgraph.graph._branch import BranchSpec
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
+from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
+from langgraph.types import _interrupt_id as interrupt_id
+
+__all__ = ["StreamMessagesHandler", "ensure_config", "ensure_message_ids", "interrupt_id", "recast_checkpoint_ns"]
+
+CALL = _constants.CONFIG_KEY_CALL
+CHECKPOINTER = _constants.CONFIG_KEY_CHECKPOINTER
+RESUMING = _constants.CONFIG_KEY_RESUMING
+RUNTIME = _constants.CONFIG_KEY_RUNTIME
+SCRATCHPAD = _constants.CONFIG_KEY_SCRATCHPAD
+SEND = _constants.CONFIG_KEY_SEND
+SUBMIT = _constants.CONFIG_KEY_RUNNER_SUBMIT
+TASK_ID = _constants.CONFIG_KEY_TASK_ID
+READ_ONLY_KEYS = (_constants.CONFIG_KEY_READ, _constants.CONFIG_KEY_READ_STATE, _constants.CONFIG_KEY_NODE_ERROR)
+"""The private keys of a node's config that a step may use, because they change nothing in the handler."""
+
+PREVIOUS_CHANNEL = _constants.PREVIOUS
+"""The channel that only the graph of an ``@entrypoint`` has."""
+STATUS_CHANNELS = (_constants.RESUME, _constants.INTERRUPT, _constants.ERROR, _constants.ERROR_SOURCE_NODE)
+"""The channels whose writes describe an unfinished task."""
+
+ToolCallRunner = Callable[[Any, Any], Awaitable[Any]]
+"""A function that takes a tool call and its ``ToolRuntime``, and returns the tool's message or command."""
+
+
+def scratchpad(outer: PregelScratchpad, next_answer: Callable[[bool], Any]) -> PregelScratchpad:
+    """Return the counters for one execution of a node. ``interrupt`` gets its result from ``next_answer``, also in
+    nested graphs, and raises if that returns None."""
+    return PregelScratchpad(
+        step=outer.step,
+        stop=outer.stop,
+        call_counter=itertools.count().__next__,
+        interrupt_counter=itertools.count().__next__,
+        subgraph_counter=itertools.count().__next__,
+        resume=[],
+        get_null_resume=next_answer,
+    )
+
+
+def is_plain_function(runnable: object) -> bool:
+    """Return whether a node's runnable was made from a plain ``def``."""
+    return isinstance(runnable, RunnableCallable) and runnable.func is not None
+
+
+def is_prebuilt(runnable: object) -> bool:
+    """Return whether a runnable only calls a function of LangGraph or LangChain."""
+    function = runnable.func if isinstance(runnable, RunnableCallable) else None
+    return str(getattr(function, "__module__", "")).startswith(("langgraph.prebuilt.", "langchain.agents."))
+
+
+def with_router(writer: Any, wrap: Callable[[Runnable[Any, Any]], Runnable[Any, Any]]) -> Any:
+    """Return a node's writer with its router replaced by ``wrap(router)``, if it is a conditional edge."""
+    branch = getattr(getattr(writer, "afunc", None), "__self__", None)
+    return branch._replace(path=wrap(branch.path)).run(**writer.kwargs) if isinstance(branch, BranchSpec) else writer
+
+
+def with_updates(writer: Any, edit: Callable[[list[tuple[str, Any]]], None]) -> Any:
+    """Return a node's writer that lets ``edit`` change the node's updates before the reducers get them."""
+    if not (isinstance(writer, ChannelWrite) and isinstance(entry := writer.writes[0], ChannelWriteTupleEntry)):
+        return writer
+
+    def updates(result: Any) -> list[tuple[str, Any]]:
+        writes = list(entry.mapper(result) or ())
+        edit(writes)
+        return writes
+
+    return ChannelWrite((entry._replace(mapper=updates), *writer.writes[1:]), tags=writer.tags)
+
+
+def with_tool_calls(node: ToolNode, run: Callable[[ToolCallRunner, Any, Any], Awaitable[Any]]) -> ToolNode:
+    """Return a copy of the node that calls ``run(runner, call, runtime)`` for each of its parallel tool calls. The
+    runner includes the node's middleware and error handling."""
+    twin = cast("Any", copy.copy(node))
+
+    def run_one(call: Any, input_type: Any, runtime: Any) -> Awaitable[Any]:
+        return run(lambda call, runtime: node._arun_one(call, input_type, runtime), call, runtime)
+
+    twin._arun_one = run_one
+    twin.afunc = twin._afunc
+    return cast("ToolNode", twin)
+
+
+def has_tool_middleware(node: ToolNode) -> bool:
+    return node._wrap_tool_call is not None or node._awrap_tool_call is not None

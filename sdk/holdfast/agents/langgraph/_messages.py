@@ -1,0 +1,117 @@
+"""Gives messages ids that are the same on replay, and records LangGraph's own values.
+
+LangChain and LangGraph give a random id to each message that has none. A recorded ``RemoveMessage`` would not find
+such a message on replay, and a recorded edit would add a second one.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, cast
+from uuid import uuid4
+
+from langchain_core.messages import BaseMessage
+from langgraph.constants import START
+from langgraph.store.base import Item, SearchItem
+from langgraph.types import Command, Send
+
+from holdfast import Context
+from holdfast.agents._values import register
+from holdfast.agents.langgraph._internals import ensure_message_ids
+
+register(Send, "Send", lambda send: [send.node, send.arg, send.timeout], lambda s: Send(s[0], s[1], timeout=s[2]))
+for _kind in (Item, SearchItem):
+    register(
+        _kind,
+        _kind.__name__,
+        lambda item: {name: getattr(item, name) for name in item.dict()},
+        cast("Any", lambda fields, kind=_kind: kind(**fields)),  # pyright: ignore[reportUnknownLambdaType]
+    )
+
+
+def with_stable_ids(ctx: Context, value: Any) -> Any:
+    """Return the input of a run with the ids that LangChain has generated replaced. The caller's messages are not
+    changed, because other invocations may share them."""
+
+    def renamed(field: Any) -> Any:
+        if type(field) is list:
+            return [renamed(item) if isinstance(item, BaseMessage) else item for item in cast("list[Any]", field)]
+        is_generated = isinstance(field, BaseMessage) and (field.id is None or "id" not in field.model_fields_set)
+        return field.model_copy(update={"id": str(ctx.uuid())}) if is_generated else field
+
+    if not any(messages_in(value)):
+        return value
+    if isinstance(value, Command):
+        return replace(cast("Command[Any]", value), update=with_stable_ids(ctx, value.update))
+    if isinstance(value, list | BaseMessage):
+        return renamed(value)
+    twin = copy.copy(value)
+    fields = _fields(twin)
+    fields.update({name: renamed(field) for name, field in fields.items()})
+    return twin
+
+
+def name_input(ctx: Context, channels: Mapping[str, Any], value: Any) -> Any:
+    """In the handler: return the input of a graph or subgraph, with ids for messages written as tuples or dicts."""
+    writes = [(START, value)]
+    name_updates(ctx, channels, writes)
+    return writes[0][1]
+
+
+def name_updates(ctx: Context, channels: Mapping[str, Any], writes: list[tuple[str, Any]]) -> None:
+    """In the handler: give ids to the messages in a node's updates, including those written as tuples or dicts."""
+    ensure_message_ids(channels, writes, input_run_id=ctx.uuid())
+    for _, value in writes:
+        for message in messages_in(value):
+            message.model_fields_set.add("id")  # If it is the input of another run, `with_stable_ids` keeps its id.
+
+
+def name_result(value: Any) -> None:
+    """In a step: give ids to the messages in a result, for reducers that call ``add_messages`` themselves."""
+    for message in messages_in(value):
+        if message.id is None:
+            message.id = str(uuid4())
+
+
+def messages_in(value: Any) -> Iterator[BaseMessage]:
+    """Yield the messages in a state or an update: those that are its values, or are in lists that are."""
+    if isinstance(value, Command):
+        value = cast("Command[Any]", value).update
+    if isinstance(value, BaseMessage):
+        yield value
+        return
+    for field in _fields(value).values():
+        items = cast("list[Any]", field) if isinstance(field, list) else [field]
+        if kinds := {kind for kind in set(map(type, items)) if issubclass(kind, BaseMessage)}:
+            yield from (item for item in items if type(item) in kinds)
+
+
+def _fields(value: Any) -> dict[Any, Any]:
+    return cast("dict[Any, Any]", value if isinstance(value, dict) else getattr(value, "__dict__", {"": value}))
+
+
+class MessageEdits:
+    """Finds the messages of a state whose attributes a step has assigned. Copying them all would be slow."""
+
+    def __init__(self, state: Any) -> None:
+        self._messages = list(messages_in(state))
+        self._before = [message.__dict__.copy() for message in self._messages]
+
+    def edited(self) -> list[BaseMessage]:
+        return [now for now, before in zip(self._messages, self._before, strict=True) if now.__dict__ != before]
+
+    def undo(self) -> None:
+        """Restore the messages, so that only a recorded result changes them."""
+        for message, before in zip(self._messages, self._before, strict=True):
+            if message.__dict__ != before:
+                vars(message).update(before)
+
+
+def apply_edits(state: Any, edited: list[BaseMessage]) -> None:
+    """In the handler: repeat what `MessageEdits` has found."""
+    if by_id := {message.id: message for message in edited if message.id is not None}:
+        for message in messages_in(state):
+            if message.id in by_id:
+                vars(message).update(vars(by_id[message.id]))

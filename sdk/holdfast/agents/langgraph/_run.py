@@ -1,0 +1,157 @@
+"""One run of a durable graph in a handler: it issues the steps, and applies their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+from langchain_core.messages import BaseMessage
+from langchain_core.runnables import Runnable, RunnableConfig
+from langgraph.errors import ParentCommand
+from langgraph.store.base import BaseStore
+
+from holdfast import ExceptionType
+from holdfast.agents._changes import Shared
+from holdfast.agents._failures import FailureLatch
+from holdfast.agents._options import AgentOptions
+from holdfast.agents._steps import AgentSteps
+from holdfast.agents._values import decode
+from holdfast.agents.langgraph import _internals as private
+from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
+from holdfast.agents.langgraph._execution import Function, Work
+from holdfast.agents.langgraph._interrupts import Answers
+from holdfast.agents.langgraph._messages import apply_edits
+from holdfast.agents.langgraph._options import GraphOptions, NodePolicy
+
+RUN = "__holdfast_run"
+"""The key under which the config of each node holds its `GraphRun`."""
+OPAQUE = (BaseMessage, Runnable, BaseStore)
+"""The classes whose instances are not copied for a step."""
+
+
+class GraphRun:
+    """The handler's side of the steps of one run, including those of its subgraphs."""
+
+    def __init__(self, steps: AgentSteps, records_custom: bool) -> None:
+        self.steps = steps
+        self._options = cast("GraphOptions", steps.options)
+        self._raises = self._options.get("raises", ())
+        self._records_custom = records_custom
+        self._context: Shared[Any] | None = None
+        self.failures = FailureLatch()
+
+    async def node(
+        self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, is_router: bool
+    ) -> Any:
+        """Run a node, router or task as a step."""
+        own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
+        unlimited = {"model_limit": None, "token_limit": None} if is_router or "limit" in own else {}
+        steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
+        work = self._work(name, function, value, config, policy, self.steps.streams and not is_router)
+        size = len(str(value)) if steps.counts_tokens else 0
+        return await self._complete(
+            work, lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size)
+        )
+
+    async def tool(
+        self, name: str, call: Any, function: Function, state: Any, config: RunnableConfig, policy: NodePolicy
+    ) -> Any:
+        """Run a tool call as a step."""
+        own = policy.step_options(self._options.get("tool_retry"))
+        steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
+        work = self._work(name, function, state, config, policy, emits_text=False)
+        async with steps.tool_items(name, call["id"] or "", call["args"]):
+            return await self._complete(work, lambda: steps.tool_step(name, work.execute, raises=self._raises))
+
+    def _steps_with(self, options: dict[str, Any]) -> AgentSteps:
+        return AgentSteps(self.steps.ctx, cast("AgentOptions", self._options | options)) if options else self.steps
+
+    def _work(
+        self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, emits_text: bool
+    ) -> Work:
+        if self._context is None:  # LangGraph builds the context from a dict, so only a node's config has it.
+            self._context = Shared(config.get("configurable", {})[private.RUNTIME].context, "context", OPAQUE)
+        return Work(
+            name=name,
+            function=function,
+            input=Shared(value, "state", OPAQUE),
+            context=self._context,
+            config=config,
+            policy=policy,
+            answers=Answers(self.steps, name),
+            task_id=str(self.steps.ctx.uuid()),
+            raises=tuple(each.kind if isinstance(each, ExceptionType) else each for each in self._raises),
+            emits_text=emits_text,
+            records_custom=self._records_custom,
+        )
+
+    async def _complete(self, work: Work, start_step: Callable[[], Awaitable[bytes]]) -> Any:
+        """Execute the work until it has no further interrupt, and return its result.
+
+        The graph never sees the interrupts, so it needs no checkpointer, and its other branches continue meanwhile.
+        """
+        configurable = work.config.get("configurable", {})
+        with self.failures.watching():
+            while True:
+                outcome: dict[str, Any] = decode(await start_step())
+                for item in outcome.get("custom", ()):
+                    configurable[private.RUNTIME].stream_writer(item)
+                work.nested = outcome.get("nested", b"")
+                if "interrupts" in outcome:
+                    await work.answers.ask(outcome["interrupts"])
+                elif "invalid" in outcome:
+                    await work.answers.ask_again(*outcome["invalid"])
+                else:
+                    break
+        work.context.apply(outcome.get("context", []), work.name)
+        work.input.apply(outcome.get("state", []), work.name)
+        apply_edits(work.input.value, outcome.get("messages", []))
+        configurable[private.SEND](outcome.get("writes", ()))
+        if (command := outcome.get("command")) is not None:
+            is_for_node = command.graph == STEP_NAMESPACE
+            raise ParentCommand(replace(command, graph=configurable["checkpoint_ns"]) if is_for_node else command)
+        return outcome["result"]
+
+
+class NodeTasks:
+    """Starts the asyncio tasks of a graph's nodes. From Python 3.12 on, LangGraph creates them past the handler's event
+    loop, which could then neither order them deterministically nor end them when the handler is suspended."""
+
+    def __init__(self, concurrency_max: int | None) -> None:
+        self._permits = asyncio.Semaphore(concurrency_max) if concurrency_max else None
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+
+    def submit(self, function: Callable[..., Awaitable[Any]], *args: Any, **options: Any) -> asyncio.Task[Any]:
+        kwargs = {name: value for name, value in options.items() if not name.startswith("__")}
+
+        async def run() -> Any:
+            if self._permits is None:
+                return await function(*args, **kwargs)
+            async with self._permits:
+                return await function(*args, **kwargs)
+
+        task = asyncio.create_task(run())
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+
+@contextmanager
+def node_tasks(graph: Any, config: RunnableConfig) -> Generator[RunnableConfig]:
+    """Provide the config for one run of a graph or subgraph, and cancel the nodes that outlive it."""
+    tasks = NodeTasks(config.get("max_concurrency") or (graph.config or {}).get("max_concurrency"))
+    try:
+        yield {**config, "configurable": {**config.get("configurable", {}), private.SUBMIT: lambda: tasks.submit}}
+    finally:
+        tasks.cancel()
+
+
+def run_of(config: RunnableConfig) -> GraphRun:
+    return cast("GraphRun", config.get("configurable", {})[RUN])

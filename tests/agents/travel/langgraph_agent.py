@@ -1,0 +1,23 @@
+"""The travel agent in LangChain and LangGraph; see app.py."""
+
+import os
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_openai import ChatOpenAI
+
+from holdfast.agents.langgraph import durable
+from tests.agents.travel.tools import book, fare, read, weather
+
+model = ChatOpenAI(model="scripted", base_url=os.environ["MODEL_URL"], api_key="none", max_retries=0, streaming=True)
+approvals = HumanInTheLoopMiddleware({"book": True}, interrupt_mode="per_call")
+agent = create_agent(model, [weather, fare, read, book], middleware=[approvals])
+assistant = durable(agent)
+
+
+async def answer(prompt: str) -> str:
+    return str((await assistant.ainvoke({"messages": [("user", prompt)]}))["messages"][-1].text)
+
+
+async def plain(prompt: str) -> str:
+    return str((await agent.ainvoke({"messages": [("user", prompt)]}))["messages"][-1].text)

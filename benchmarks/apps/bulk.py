@@ -1,4 +1,4 @@
-"""The app for `bulk.py` and `sleepers.py`: handlers that make many calls, build long journals, or only sleep."""
+"""The app for `bulk.py`, `bulk_jobs.py` and `sleepers.py`: handlers that make many calls, long journals, or sleep."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prints the figures of a benchmark with one node and one app, as lines of text or as JSON objects."""
+"""Prints the figures of a benchmark with one app, as lines of text or as JSON objects."""
 
 from __future__ import annotations
 
@@ -38,13 +38,19 @@ class Row:
 
 
 def show_rows(
-    name: str, app: str, rows: Callable[[Cluster, Process], Iterator[Row]], *, as_json: bool, **environment: str
+    name: str,
+    app: str,
+    rows: Callable[[Cluster, Process], Iterator[Row]],
+    *,
+    as_json: bool,
+    nodes: int = 1,
+    **environment: str,
 ) -> int:
-    """Start a node and ``app``, print the rows, and return the exit code. The logs are retained after a failure."""
+    """Start nodes and ``app``, print the rows, and return the exit code. The logs are retained after a failure."""
     directory = ROOT / ".bench" / f"{name}-{os.getpid()}"
     directory.mkdir(parents=True)
     try:
-        with serving(app, directory, [Machine()], **environment) as (cluster, process):
+        with serving(app, directory, [Machine()] * nodes, **environment) as (cluster, process):
             for row in rows(cluster, process):
                 row.show(as_json)
     except (RuntimeError, TimeoutError, grpc.RpcError) as error:

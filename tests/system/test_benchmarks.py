@@ -107,6 +107,12 @@ def test_bulk_prints_a_row_for_each_operation() -> None:
         assert row["value"] > 0 or row["what"] == "expiry", "expiry may finish before its measurement starts"
 
 
+def test_bulk_jobs_prints_its_rows_across_a_fail_over() -> None:
+    rows, _ = run_benchmark("bulk_jobs --invocations 1500 --seconds 0.5 --fail-over")
+    assert [row["what"] for row in rows] == ["p99 before", "kill", "fail-over", "p99 meanwhile", "p99 growth"]
+    assert all(row["value"] > 0 for row in rows[:-1])
+
+
 def test_sleepers_prints_its_rows_across_a_restart() -> None:
     rows = {row["what"]: row for row in run_benchmark("sleepers --sleepers 300 --wakes 100")[0]}
     assert list(rows) == ["parked", "memory", "mapped", "restart", "memory again", "mapped again", "wake"]

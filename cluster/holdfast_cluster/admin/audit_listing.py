@@ -86,10 +86,10 @@ def _filter_of(request: pb.ListAuditRecordsRequest, now_ms: int) -> Callable[[Au
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
     equal = [(name, given[name]) for name in (*_EQUAL_FIELDS, "outcome") if name in given]
-    search = request.search.lower()
+    search, times = request.search.lower(), period.conditions()
     return lambda record: (
         all(getattr(record, name) == value for name, value in equal)
-        and all(condition.holds(lambda _: record.at_ms) for condition in period.conditions())
+        and all(condition.holds(lambda _: record.at_ms) for condition in times)
         and (not search or search in f"{record.caller} {record.operation} {record.target} {record.detail}".lower())
     )
 

@@ -168,6 +168,8 @@ class ServedNode(AdminNode, Protocol):
 class AdminServicer(JobRpcs, AuditRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
+    _node: ServedNode
+
     def __init__(self, node: ServedNode, config: Config | None = None) -> None:
         self._node, config = node, config or Config()
         self.cluster = ClusterAdmin(node)

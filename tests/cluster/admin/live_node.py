@@ -33,6 +33,10 @@ def services(runs: Counter):
             await ctx.run(lambda: runs.update([label]))
             raise TerminalError("no")
 
+        @made.handler(inactivity_timeout=0)
+        async def nap(ctx: Context, label: str) -> None:
+            await ctx.sleep("1h")
+
         return made
 
     signup = Workflow("signup")

@@ -2,12 +2,14 @@
 
 import asyncio
 import time
+from collections import Counter
 
 import pytest
 
 from holdfast_cluster.admin.jobs import parts, runner
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
+from holdfast_proto.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node
 from tests.waiting import until
 
@@ -210,6 +212,9 @@ async def test_a_limited_token_acts_on_and_sees_only_its_services(live):
     orders, mail = await live.delayed(2), await live.delayed(3, "mail")
     assert (await live.request("POST", "/jobs", KILL_ORDERS, "bob"))[0] == 403
     assert (await live.request("POST", "/jobs", KILL_ORDERS, "eve"))[0] == 403
+    for more in ({}, {"where": ["attempt = 0"]}):
+        request = {"action": "kill", "filter": {"status": ["scheduled"]} | more}
+        assert (await live.ok("POST", "/jobs/preview", request, "bob"))["count"] == 3
     by_id = await live.run_job("bob", action="kill", ids=[*orders, min(mail)])
     by_filter = await live.run_job("bob", action="kill", filter={"status": ["scheduled"]})
     assert (counts(by_id), counts(by_filter)) == (("completed", 3, 1, 2, 0), ("completed", 2, 2, 0, 0))
@@ -259,3 +264,55 @@ async def test_bulk_commands_work_without_jobs_while_a_node_runs_an_earlier_rele
     assert (detached.code, "current release" in detached.err, live.statuses()) == (1, True, {"SCHEDULED": 3})
     assert (await live.cli("invocations", "kill", "--service", "orders", "--yes")).out == "killed 3 invocations\n"
     assert await live.ok("GET", "/jobs") == {"jobs": []}
+
+
+async def test_a_slow_kill_keeps_its_invocations_frozen_until_it_is_cancelled(live, monkeypatch):
+    monkeypatch.setattr(runner, "FREEZE_SECONDS", 0.03)
+    frozen, unfrozen = Counter(), set()
+    for processor in live.node.processors.values():
+        monkeypatch.setattr(processor, "freeze", frozen.update)
+        monkeypatch.setattr(processor, "unfreeze", unfrozen.update)
+    for _ in range(4):
+        await live.send("/orders/nap/send")
+    await until(lambda: live.statuses() == {"SUSPENDED": 4})
+    job = await live.ok("POST", "/jobs", KILL_ORDERS | {"rate": "1/h"})
+    await until(lambda: live.statuses()["COMPLETED"] and sum(times > 5 for times in frozen.values()) >= 3)
+    assert not unfrozen
+    await live.ok("POST", f"/jobs/{job['id']}/cancel")
+    assert counts(await live.ended(job)) == ("cancelled", 4, 1, 0, 0)
+    assert set(map(encode_invocation_id, unfrozen)) == {
+        each["id"] for each in await items(live, job, "&result=pending")
+    }
+
+
+async def test_interrupting_a_bulk_command_cancels_its_job(live, monkeypatch):
+    def interrupted(*_):
+        raise KeyboardInterrupt
+
+    await live.delayed(3)
+    monkeypatch.setattr("holdfast_cluster.cli.invocations.jobs.follow", interrupted)
+    result = await live.cli("invocations", "kill", "--service", "orders", "--yes", "--rate", "1/h")
+    [job] = (await live.ok("GET", "/jobs"))["jobs"]
+    assert (result.code != 0, f"cancelling {job['id']}" in result.err) == (True, True)
+    assert (await live.ended(job))["state"] == "cancelled"
+
+
+async def test_a_bulk_command_for_one_key_does_not_need_the_other_partitions(live, monkeypatch):
+    async def no_leader(self, partition, what):
+        raise Unavailable("it has no leader")
+
+    await live.send("/signup/a/run/send?delay=1h")
+    monkeypatch.setattr(parts.JobParts, "step", no_leader)
+    everything = await live.cli("invocations", "kill", "--service", "signup", "--yes")
+    assert (everything.code, "nothing was changed" in everything.err, live.statuses()) == (4, True, {"SCHEDULED": 1})
+    assert (await live.cli("invocations", "kill", "--service", "signup", "--key", "a", "--yes")).code == 0
+    assert live.statuses() == {"COMPLETED": 1}
+
+
+async def test_a_bulk_command_warns_if_its_job_may_exist_despite_an_error(live, monkeypatch):
+    async def unanswered(self, job, ids):
+        raise Unavailable("the leader did not answer")
+
+    monkeypatch.setattr("holdfast_cluster.admin.jobs.store.JobStore.create", unanswered)
+    result = await live.cli("invocations", "restart", "--service", "orders", "--yes")
+    assert (result.code, "holdfast jobs list" in result.err) == (4, True)

@@ -11,6 +11,8 @@ from holdfast_cluster.admin.invocations.filter import UNFINISHED
 
 IDS_MAX = 100_000
 """Invocations that a job's request may name. They are stored in one log entry."""
+NOTHING_CHANGED = "nothing was changed"
+"""The end of an error message which guarantees that no job was created, or that the job has touched no invocation."""
 
 
 class Action(NamedTuple):

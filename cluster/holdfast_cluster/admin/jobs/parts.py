@@ -42,7 +42,7 @@ from holdfast_proto import admin_pb2 as pb
 
 JOB_STEP = "JobStep"
 """The name of the request between nodes."""
-ROWS_MAX = 250
+ROWS_MAX = 150
 """Rows that one step examines."""
 STEP_SECONDS_MAX = 10.0
 """Longest wait for a partition's leader, which includes an election."""

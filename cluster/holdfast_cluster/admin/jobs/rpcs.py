@@ -20,6 +20,7 @@ import msgspec
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.filter import InvocationFilter
 from holdfast_cluster.admin.invocations.listing import Position, page_size
+from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
 from holdfast_cluster.admin.jobs.messages import check_request, filter_of, has_listed_ids, item_message, job_message
 from holdfast_cluster.admin.jobs.parts import JobParts, ReadClock, ReadItems
 from holdfast_cluster.admin.jobs.store import JobStore, unknown_job
@@ -216,7 +217,7 @@ class JobRpcs:
 
 
 def _unselectable(partition: int, reason: str) -> Unavailable:
-    return Unavailable(f"the invocations of partition {partition} can't be selected: {reason}; nothing was changed")
+    return Unavailable(f"the invocations of partition {partition} can't be selected: {reason}; {NOTHING_CHANGED}")
 
 
 async def _decode_ids(ids: Sequence[str]) -> bytes:

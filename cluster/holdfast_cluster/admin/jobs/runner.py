@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, Wave
+from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
 from holdfast_cluster.admin.jobs.messages import action_of, has_listed_ids, rate_per_second, request_of
 from holdfast_cluster.admin.jobs.parts import ROWS_MAX, Freeze, JobParts, Run, Select, Step, StepResult, Submit
 from holdfast_cluster.admin.jobs.store import JobStore
@@ -44,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-ITEMS_PER_STEP = 40
+ITEMS_PER_STEP = 32
 """Invocations that one step changes. They are applied in one loop iteration, which every call has to wait for."""
 COPIED_ENTRIES_PER_STEP = 1_000
 """Journal entries that the restarts of one step copy."""
@@ -133,7 +134,7 @@ class JobRunner:
         except _Cancelled:
             return JobState.CANCELLED, ""
         except _SelectionFailed as failure:
-            return JobState.FAILED, f"{failure}; nothing was changed"
+            return JobState.FAILED, f"{failure}; {NOTHING_CHANGED}"
         return JobState.COMPLETED, ""
 
     # ------------------------------------------------------------ selecting

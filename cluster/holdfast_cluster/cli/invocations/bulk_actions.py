@@ -19,12 +19,12 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.admin.invocations.filter import REPEATABLE, InvocationFilter
-from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX
+from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NOTHING_CHANGED
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
 from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import F, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, print_json, printable
+from holdfast_cluster.cli.common.output import Progress, advice, print_json, printable
 from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
 from holdfast_cluster.cli.invocations import jobs
 
@@ -39,6 +39,8 @@ REQUEST_SECONDS_MAX = RPC_SECONDS_MAX + 10.0
 ERRORS_SHOWN_MAX = 20
 QUERY_IDS_MAX = 1_000
 """Maximum number of ids in one SQL statement, whose length is limited."""
+_NOT_SENT_MARKERS = ("failed to connect", "DNS resolution", "errors resolving")
+"""Parts of gRPC's messages for a request that never left this process."""
 
 
 @dataclass(frozen=True)
@@ -170,18 +172,28 @@ def _job_request(
 
 
 def _create_job(node: Connection, request: admin_pb2.CreateJobRequest, is_required: bool) -> admin_pb2.Job | None:
-    """Create the job. Return None if it is not required, and some node runs a release without jobs."""
+    """Create the job. Return None if it is not required, and the action may succeed only without one."""
     import grpc
 
     try:
         job: admin_pb2.Job = node.admin.CreateJob(request, timeout=REQUEST_SECONDS_MAX)
     except grpc.RpcError as error:
-        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-            raise failure_of(error, node.address) from error
-        if is_required:
-            problem = "--rate and --detach need every node of the cluster on the current release"
-            raise CommandFailed(f"{problem}; nothing was changed", FAILED) from error
-        return None
+        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+            if is_required:
+                problem = "--rate and --detach need every node of the cluster on the current release"
+                raise CommandFailed(f"{problem}; {NOTHING_CHANGED}", FAILED) from error
+            return None
+        failure, details = failure_of(error, node.address), error.details() or ""
+        if details.endswith(NOTHING_CHANGED):
+            # A job needs all partitions, but a key's invocations or named ones may be in those that work.
+            if not is_required and (request.ids or (request.filter.service and request.filter.key)):
+                return None
+        elif error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED) and not any(
+            marker in details for marker in _NOT_SENT_MARKERS
+        ):
+            warning = advice("the job may have been created, so check `holdfast jobs list` first")
+            raise CommandFailed(f"{failure.message}; {warning}", failure.exit_code) from error
+        raise failure from error
     return job
 
 
@@ -193,8 +205,17 @@ def _print_job(job: admin_pb2.Job, as_json: bool) -> None:
 
 
 def _follow_job(node: Connection, created: admin_pb2.Job, selected: list[str] | None) -> Tally:
-    """Wait for a job, and return its results, in the order of ``selected`` if that is known."""
-    jobs.check_completed(jobs.follow(node, created.id))
+    """Wait for a job, and return its results, in the order of ``selected`` if that is known.
+
+    Ctrl-C cancels the job, because an operator who interrupts a kill expects it to stop."""
+    from holdfast_proto import admin_pb2
+
+    try:
+        jobs.check_completed(jobs.follow(node, created.id))
+    except KeyboardInterrupt:
+        click.echo(advice(f"cancelling {created.id}; see `holdfast jobs describe {created.id}`"), err=True)
+        node.rpc(node.admin.CancelJob, admin_pb2.JobRequest(id=created.id))
+        raise
     order = {invocation_id: number for number, invocation_id in enumerate(selected or ())}
     tally = Tally()
     for item in sorted(jobs.items_of(node, created.id), key=lambda item: order.get(item.id, 0)):

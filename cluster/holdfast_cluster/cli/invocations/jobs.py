@@ -14,7 +14,7 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -151,29 +151,25 @@ def follow(node: Connection, job_id: str, *, is_known: bool = True) -> admin_pb2
     ``is_known`` is false if the node has not answered yet, so that a wrong address fails at once."""
     continues = advice(f"{job_id} continues in the cluster; see `holdfast jobs describe {job_id}`")
     seconds, healthy_at = POLL_SECONDS_MIN, time.monotonic()
-    try:
-        with Progress() as progress:
-            while True:
-                try:
-                    job = _get(node, job_id)
-                except CommandFailed as error:
-                    if error.exit_code != UNAVAILABLE or (not is_known and seconds == POLL_SECONDS_MIN):
-                        raise
-                    problem = error.message
-                else:
-                    if job.ended_at_ms:
-                        return job
-                    problem = job.problem
-                    progress.show(f"{job.id}: {_name(job, 'state')}, {_counts(job)}")
-                if not problem:
-                    healthy_at = time.monotonic()
-                elif time.monotonic() - healthy_at > PATIENCE_SECONDS:
-                    raise CommandFailed(f"{problem}; {continues}", UNAVAILABLE)
-                time.sleep(seconds)
-                seconds = min(2 * seconds, POLL_SECONDS_MAX)
-    except KeyboardInterrupt:
-        click.echo(printable(advice(f"{job_id} continues; stop it with `holdfast jobs cancel {job_id}`")), err=True)
-        raise
+    with Progress() as progress:
+        while True:
+            try:
+                job = _get(node, job_id)
+            except CommandFailed as error:
+                if error.exit_code != UNAVAILABLE or (not is_known and seconds == POLL_SECONDS_MIN):
+                    raise
+                problem = error.message
+            else:
+                if job.ended_at_ms:
+                    return job
+                problem = job.problem
+                progress.show(f"{job.id}: {_name(job, 'state')}, {_counts(job)}")
+            if not problem:
+                healthy_at = time.monotonic()
+            elif time.monotonic() - healthy_at > PATIENCE_SECONDS:
+                raise CommandFailed(f"{problem}; {continues}", UNAVAILABLE)
+            time.sleep(seconds)
+            seconds = min(2 * seconds, POLL_SECONDS_MAX)
 
 
 def check_completed(job: admin_pb2.Job) -> None:

@@ -1,0 +1,141 @@
+"""Measures how a job that kills many sleeping invocations delays other calls.
+
+Starts nodes and an app as separate processes, and runs `holdfast invocations kill` with a filter. Calls are sent at a
+fixed rate before and during the command, and each is timed from the moment at which it was due.
+
+With --fail-over there are three nodes, and the one that drives the job is killed when a third is done. The calls that
+waited for the election are left out of the percentile, because they would have waited without a job too.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarks.apps.bulk import call
+from benchmarks.harness.report import Row, show_rows
+from examples.demo.client import Client
+from examples.demo.cluster import Cluster
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import admin_pb2_grpc
+
+SECONDS_MAX = 1_800.0
+SLEEPERS_PER_HANDLER = 2_000
+DAY_SECONDS = 86_400
+WRITE_BACK_SECONDS = 2.0
+"""The time within which applied changes are written back to the tables' file."""
+PROBE_SECONDS = 0.01
+PROBE_CONNECTIONS = 32
+POLL_SECONDS = 0.1
+
+
+class Bench:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        leader = _admin(cluster, 0).GetClusterStatus(pb.GetClusterStatusRequest(), timeout=30).partitions[0].leader
+        self._driver = cluster.names.index(leader)
+        """The node that leads partition 0, and so drives the job. Requests go to another one, if there is one."""
+        self._asked = (self._driver + 1) % len(cluster.nodes)
+        self._admin = _admin(cluster, self._asked)
+        self._client = Client([cluster.http[self._asked]], time.monotonic() + SECONDS_MAX, SECONDS_MAX)
+
+    def rows(self, options: argparse.Namespace) -> Iterator[Row]:
+        count = options.invocations
+        self._start_sleepers(count)
+        quiet_until = time.monotonic() + options.seconds
+        before = _p99(self._probe(lambda: time.monotonic() > quiet_until))
+        yield Row("p99 before", count, before, "ms")
+
+        program = str(Path(sys.executable).with_name("holdfast"))
+        command = [program, "invocations", "kill", "--handler", "wake", "--yes", "--address"]
+        started = time.monotonic()
+        with (
+            subprocess.Popen([*command, self._cluster.grpc[self._asked]], stdout=subprocess.PIPE, text=True) as kill,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            failing = pool.submit(self._fail_over, count, kill) if options.fail_over else None
+            calls = self._probe(lambda: kill.poll() is not None)
+            took, output = time.monotonic() - started, kill.communicate()[0]
+        if output != f"killed {count:,} invocations\n":
+            raise RuntimeError(f"the command printed {output!r}")
+        yield Row("kill", count, round(took, 2), "s")
+        if failing is not None:
+            lost_at, led_at = failing.result()
+            yield Row("fail-over", count, round(led_at - lost_at, 2), "s")
+            calls = [(due, done) for due, done in calls if done < lost_at or due > led_at]
+        yield Row("p99 meanwhile", count, _p99(calls), "ms")
+        yield Row("p99 growth", count, round(_p99(calls) - before, 2), "ms", "100,000: < 50 ms")
+
+    def _start_sleepers(self, count: int) -> None:
+        for first in range(0, count, SLEEPERS_PER_HANDLER):
+            part = min(SLEEPERS_PER_HANDLER, count - first)
+            call(self._client, "wake_many", {"first_at": time.time() + DAY_SECONDS, "count": part, "every": 0})
+        call(self._client, "wait_asleep", count)
+        request = pb.GetClusterStatusRequest()
+        while any(each.running_invocations for each in self._admin.GetClusterStatus(request, timeout=30).partitions):
+            time.sleep(POLL_SECONDS)
+        time.sleep(WRITE_BACK_SECONDS)
+
+    def _probe(self, is_over: Callable[[], bool]) -> list[tuple[float, float]]:
+        """Send calls at a fixed rate, and return for each when it was due and when it was answered."""
+
+        def timed(due: float) -> tuple[float, float]:
+            call(self._client, "echo", 1)
+            return due, time.monotonic()
+
+        due, sent = time.monotonic(), []
+        with ThreadPoolExecutor(PROBE_CONNECTIONS) as pool:
+            while not is_over():
+                time.sleep(max(0.0, due - time.monotonic()))
+                sent.append(pool.submit(timed, due))
+                due += PROBE_SECONDS
+        return [each.result() for each in sent]
+
+    def _fail_over(self, count: int, kill: subprocess.Popen[str]) -> tuple[float, float]:
+        """Kill the driving node during the job. Return when that was, and when all partitions had a leader again."""
+        while not any(3 * job.done >= count for job in self._admin.ListJobs(pb.ListJobsRequest(), timeout=60).jobs):
+            if kill.poll() is not None:
+                raise RuntimeError("the command ended before the fail-over")
+            time.sleep(POLL_SECONDS)
+        lost_at = time.monotonic()
+        self._cluster.nodes[self._driver].kill()
+        for partition in range(len(self._admin.GetClusterStatus(pb.GetClusterStatusRequest(), timeout=60).partitions)):
+            self._admin.GetPartition(pb.PartitionRequest(partition=partition), timeout=60)  # Waits for its leader.
+        return lost_at, time.monotonic()
+
+
+def _admin(cluster: Cluster, number: int) -> admin_pb2_grpc.AdminStub:
+    return admin_pb2_grpc.AdminStub(grpc.insecure_channel(cluster.grpc[number]))
+
+
+def _p99(calls: list[tuple[float, float]]) -> float:
+    return round(1e3 * sorted(done - due for due, done in calls)[len(calls) * 99 // 100], 2)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
+    parser.add_argument("--invocations", type=int, default=100_000, metavar="N", help="how many to kill (100,000)")
+    parser.add_argument("--seconds", type=float, default=5.0, help="time for which calls are measured before (5)")
+    parser.add_argument("--fail-over", action="store_true", help="use three nodes, and kill one during the job")
+    options = parser.parse_args()
+    return show_rows(
+        "bulk_jobs",
+        "benchmarks.apps.bulk",
+        lambda cluster, _: Bench(cluster).rows(options),
+        as_json=options.json,
+        nodes=3 if options.fail_over else 1,
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -40,6 +40,8 @@ PATH = "/mcp"
 BODY_BYTES_MAX = 4 * 1024 * 1024
 CONNECTIONS_MAX = 10_000
 """Further requests are refused with 503."""
+IDLE_SECONDS_MAX = 75
+"""How long an idle connection stays open. With uvicorn's five seconds, it would close just as a client polls again."""
 RESPOND_SECONDS_MAX = 2
 """Time for open requests to respond after a signal to stop. Then the sessions end, which closes their event streams."""
 STOP_SECONDS_MAX = 8
@@ -75,6 +77,7 @@ async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOpt
         access_log=False,
         server_header=False,
         limit_concurrency=CONNECTIONS_MAX,
+        timeout_keep_alive=IDLE_SECONDS_MAX,
         timeout_graceful_shutdown=STOP_SECONDS_MAX,
     )
     config.load()
@@ -141,7 +144,7 @@ def _caller_of(context: Context) -> Caller:
 def _reloading_context(tls: Tls) -> ssl.SSLContext:
     """Return a context that switches each new connection to the current certificate."""
 
-    def use_current(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLSocket) -> None:
+    def use_current(connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
         connection.context = tls.material.server
 
     context = tls.material.server

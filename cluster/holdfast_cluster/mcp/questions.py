@@ -7,6 +7,7 @@ expiry. An invocation without open questions costs no request.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 
@@ -24,6 +25,7 @@ JOURNAL_PAGE_ENTRIES = 32
 CACHED_BYTES_MAX = 16 * 1024 * 1024
 """Limit on the cached questions, which save reading a stream again in each poll. The cache is cleared when full."""
 
+_INDEX = re.compile("[0-9]+")
 _ITEM_PREFIX = b'{"question":'
 _ITEM = msgspec.json.Decoder(QuestionItem)
 
@@ -46,7 +48,7 @@ class QuestionReader:
 
     async def open_questions(self, invocation: admin.Invocation) -> list[Question]:
         """Return the open questions, oldest first. Raises IngressError, CodecFailed."""
-        listed = [int(index) for index in invocation.attributes.get(OPEN_ATTRIBUTE, "").split()]
+        listed = [int(index) for index in _INDEX.findall(invocation.attributes.get(OPEN_ATTRIBUTE, ""))]
         if not listed or invocation.status == admin.COMPLETED:
             return []
         raw_id = decode_invocation_id(invocation.id)

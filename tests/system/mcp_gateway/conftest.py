@@ -14,6 +14,7 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.system.mcp_gateway.gateways import APP, HttpGateway, RawClient
 
 ROLES = {"gateway": "operator", "root": "admin", "ada": "ingress", "bob": "ingress", "viewer": "read-only"}
+SERVICES = {"gateway": ["shop", "counter", "publish", "internal"], "counting": ["count*"]}
 
 
 @dataclass
@@ -36,9 +37,10 @@ def deployed():
         tokens = {name: make_token(name) for name in (*ROLES, "counting")}
         entries = [
             f'[{name}]\nrole = "{ROLES.get(name, "ingress")}"\nsha256 = "{digest(token)}"\n'
+            + (f"services = {SERVICES[name]}\n" if name in SERVICES else "")
             for name, token in tokens.items()
         ]
-        (directory / "tokens.toml").write_text("".join(entries) + 'services = ["count*"]\n')
+        (directory / "tokens.toml").write_text("".join(entries))
         (directory / "gateway.token").write_text(tokens["gateway"])
         node = start_node(directory, "--set", f"security.tokens={directory / 'tokens.toml'}")
         node.environment["HOLDFAST_TOKEN"] = tokens["root"]

@@ -107,7 +107,7 @@ async def test_a_blocking_call_reports_progress_asks_and_can_be_cancelled(deploy
         reports.put_nowait((progress, message))
 
     async def reported(is_wanted):
-        while not is_wanted((report := await reports.get())[1]):
+        while not is_wanted((report := await asyncio.wait_for(reports.get(), SECONDS_MAX))[1]):
             pass
         return report
 
@@ -183,8 +183,9 @@ async def test_clients_of_both_eras_learn_of_changed_tools(deployed):
         try:
             added = node.json("deployments", "register", f"unix:{socket}")["deployment"]["id"]
             try:
-                await changed.wait()
-                await anext(aiter(events))
+                async with asyncio.timeout(SECONDS_MAX):
+                    await changed.wait()
+                    await anext(aiter(events))
                 assert await names(legacy) == await names(modern) == TOOLS | {"internal-report"}
                 node.done("services", "configure", "internal", "private=true")
                 assert await names(modern) == TOOLS

@@ -230,8 +230,13 @@ class App:
         return [s.secret("step", name), execution.number]
 
     def _work_in_thread(self, name: str, index: int, work: s.Work) -> list[Any]:
-        with self._execution(name, index, work) as execution:
-            self._sleep_in_thread(_duration(execution))
+        try:
+            with self._execution(name, index, work) as execution:
+                self._sleep_in_thread(_duration(execution))
+        except InterruptedError:  # The rig ends threads in this way, even if only the node is killed.
+            if work.at_most_once:
+                raise OutcomeUnknown from None
+            raise
         return [s.secret("step", name), execution.number]
 
     @contextmanager

@@ -410,7 +410,11 @@ class AttemptSteps:
         weight = None if notes is None or step.weight is None else notes.weight
         if (weight is not None or pause_ms) and step.limit is not None and self._owner.has_step_extensions:
             message = ep.StepSettlement(
-                step=step.completion_id, limit=step.limit.name, reserved=step.weight, weight=weight, pause_ms=pause_ms
+                step=step.completion_id,
+                limit=step.limit.name,
+                reserved=step.weight or 0,
+                weight=weight,
+                pause_ms=pause_ms,
             )
             self._owner.send_frames([encode_frame(MessageType.STEP_SETTLEMENT, message.SerializeToString())])
 

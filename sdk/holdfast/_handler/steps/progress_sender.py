@@ -62,7 +62,7 @@ class ProgressSender:
         self._in_flight.setdefault(step, deque()).append(stored)
         if not self._is_confirmed:
             self._loop.call_later(UNCONFIRMED_INTERVAL_SECONDS, self.confirm, step)
-        message = ep.StepProgress(step=step, value=notes.progress)
+        message = ep.StepProgress(step=step, value=notes.progress or b"")
         self._send([encode_frame(MessageType.STEP_PROGRESS, message.SerializeToString())])
 
     def confirm(self, step: int) -> None:

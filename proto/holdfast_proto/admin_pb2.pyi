@@ -96,10 +96,13 @@ class StreamPage(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
     next: _builtins.int
     """The offset to continue from."""
     ended: _builtins.bool
     """True if no more items will be emitted."""
+    expired: _builtins.bool
+    """True if the items have been deleted, because the retention of the stream has ended."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[_ingress_pb2.StreamPart]: ...
     def __init__(
@@ -108,10 +111,11 @@ class StreamPage(_message.Message):
         parts: _abc.Iterable[_ingress_pb2.StreamPart] | None = ...,
         next: _builtins.int = ...,
         ended: _builtins.bool = ...,
+        expired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "next", b"next", "parts", b"parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "expired", b"expired", "next", b"next", "parts", b"parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1290,6 +1294,7 @@ class JournalEntry(_message.Message):
     DETAILS_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     PROGRESS_AT_MS_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     type: _builtins.int
     """The message code."""
@@ -1309,6 +1314,8 @@ class JournalEntry(_message.Message):
     progress: _builtins.str
     """For a step without a result: a summary of the progress that it recorded last, if any."""
     progress_at_ms: _builtins.int
+    failed: _builtins.bool
+    """True for a notification or an Output command whose result is a failure."""
     @_builtins.property
     def list_items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The items of a ReadList's result. A client adds them for an offline replay."""
@@ -1334,10 +1341,11 @@ class JournalEntry(_message.Message):
         details: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         progress: _builtins.str = ...,
         progress_at_ms: _builtins.int = ...,
+        failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "failed", b"failed", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

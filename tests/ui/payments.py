@@ -32,5 +32,10 @@ async def close(ctx: Context, customer: str) -> str:
     return await ctx.run(print_receipt, customer)
 
 
+@payments.handler(inactivity_timeout=0)
+async def wait(ctx: Context) -> None:
+    await ctx.sleep("1d")
+
+
 if __name__ == "__main__":
     serve([payments])

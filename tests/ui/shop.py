@@ -152,6 +152,11 @@ async def echo(ctx: Context, number: int) -> int:
     return number
 
 
+@desk.handler(stream_retention="1ms")
+async def announce(ctx: Context, text: str) -> None:
+    ctx.emit(text)
+
+
 services = [checkout, courier, invoices, stock, refund, desk]
 
 if __name__ == "__main__":

@@ -67,6 +67,8 @@ def test_a_source_shows_its_lag_and_is_forgotten_after_its_process_died(node, pa
         row.locator("td.n").get_by_text("4", exact=True).wait_for()
         wait_for_text(row, "wait until it is registered")
         assert not row.get_by_role("button").count()
+        open_page(page, node)
+        page.locator(".todo li", has_text="onerror").get_by_role("link", name="Sources").click()
     finally:
         reader.kill()
     press(open_dialog(row, "Forget…"), "Forget")

@@ -8,7 +8,6 @@ import pytest
 
 from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -61,8 +60,13 @@ def test_workers_are_shown_rolled_back_and_their_unused_version_is_removed(node,
     open_page(page, node, "deployments")
     cards = {name: page.locator(".deployments li", has=page.locator("header", has_text=name)) for name in (old, new)}
     wait_for_text(cards[new], "1 worker")
+    asleep = send(node, f"{payments.name}/wait")
+    wait_for_status(node, asleep, "suspended")
     newer.kill()
     wait_for_text(cards[new], "No worker of this version is connected")
+    open_page(page, node)
+    page.locator(".todo li", has_text=new).get_by_role("link", name="Deployments").click()
+    node.done("invocations", "kill", asleep)
 
     dialog = open_dialog(cards[old], "Make latest…")
     press(dialog, "Roll back")
@@ -94,8 +98,9 @@ def test_a_setting_is_overridden_and_the_openapi_document_is_saved(node, payment
     press(dialog, "Override")
     press(dialog, "Close")
     page.locator("tr", has_text="retry_max_attempts").get_by_text("an operator").wait_for()
-    settings = eventually(lambda: node.json("services", "configure", payments.name)["settings"], "the settings")
-    assert {each["handler"]: each["overrides"]["retry_max_attempts"] for each in settings} == {"pay": 7, "close": None}
+    settings = node.json("services", "configure", payments.name)["settings"]
+    overridden = {each["handler"]: each["overrides"]["retry_max_attempts"] for each in settings}
+    assert overridden == {"pay": 7, "close": None, "wait": None}
 
     with page.expect_download() as saved:
         press(page, "OpenAPI")

@@ -44,7 +44,10 @@ def test_a_rule_stops_a_limit_shows_its_queue_and_is_reset(node, page):
     rows.nth(1).wait_for()
     assert {row.get_attribute("data-key") for row in rows.all()} == set(waiting[:2])
 
-    page.go_back()
+    open_page(page, node)
+    problem = page.locator(".todo li", has_text=f"The limit {prefix}/a is stopped")
+    wait_for_text(problem, "2 calls wait")
+    problem.get_by_role("link", name="Limits").click()
     dialog = open_dialog(rule, "Reset…")
     wait_for_text(dialog, "0 running and 3 waiting")
     press(dialog, "Reset")

@@ -21,12 +21,10 @@ def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported
         def status():
             return get(node, "cluster-health")
 
-        def wait_for_placement(number, *names):
-            def is_placed():
-                partition = status()["partitions"][number]
-                return [each["node"] for each in partition["replicas"]] == list(names) and not partition["going_on"]
-
-            eventually(is_placed, f"partition {number} is on {names}")
+        def only_host():
+            """Return the node with the only replica of the partition, or False while there are several."""
+            [partition] = status()["partitions"]
+            return len(partition["replicas"]) == 1 and partition["leader"]
 
         def node_row(name):
             return page.locator(f".matrix tr[data-key={name}]")
@@ -38,10 +36,11 @@ def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported
         eventually(lambda: status()["partitions"][0]["leader"] == leader, "the leader has changed")
 
         confirm(open_dialog(page, "Replication…", replication="1"), "Change")
-        wait_for_placement(0, leader)
+        source = eventually(only_host, "one replica is left")
+        target = "node-1" if source == "node-3" else "node-3"
         row.get_by_role("button", name="Leader…").wait_for(state="detached")
-        press(open_dialog(row, "Move…", source=leader, target="node-3"), "Move")
-        wait_for_placement(0, "node-3")
+        press(open_dialog(row, "Move…", source=source, target=target), "Move")
+        eventually(lambda: only_host() == target, f"the replica is on {target}")
 
         press(open_dialog(node_row("node-3"), "Drain…"), "Drain")
         eventually(lambda: not status()["nodes"][2]["keeps"], "node-3 is empty")

@@ -1,4 +1,4 @@
-"""The wheel contains the UI's static files, whose absence no import would reveal."""
+"""The wheel contains the UI's static files and the manual, whose absence no import would reveal."""
 
 from __future__ import annotations
 
@@ -20,3 +20,9 @@ def test_the_wheel_contains_the_static_files(tmp_path: Path) -> None:
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split()
     assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "ui" / "static")
     assert {"index.html", "app.js", "style.css"} <= set(output)
+    program = "from holdfast_cluster.ui import manual; print(manual.DIRECTORY, manual.encoded_page('web-ui'))"
+    directory, page = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split(
+        " ", 1
+    )
+    assert Path(directory).is_relative_to(tmp_path)
+    assert '["h1", {}, "Web UI"]' in page

@@ -335,7 +335,8 @@ class AdminServicer(JobRpcs, AuditRpcs):
         page = pb.StreamPage(next=next_offset)
         for part in parts:
             page.parts.add(offset=part.offset, index=part.index, items=part.values)
-        is_exhausted = row.stream is None or row.stream.purged or next_offset >= row.stream.next
+        page.expired = row.stream is not None and row.stream.purged
+        is_exhausted = row.stream is None or page.expired or next_offset >= row.stream.next
         page.ended = row.status is Status.COMPLETED and is_exhausted
         return page
 

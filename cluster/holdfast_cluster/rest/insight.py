@@ -41,6 +41,7 @@ class JournalEntry(TypedDict):
     detail: str
     appended_at: str | None
     issued_at: str
+    failed: NotRequired[bool]
     details: NotRequired[dict[str, str]]
     progress: NotRequired[str]
     progress_at: NotRequired[str | None]
@@ -155,6 +156,8 @@ def _entry(entry: pb.JournalEntry) -> JournalEntry:
         "appended_at": time_text(entry.appended_at_ms),
         "issued_at": entry.issued_at,
     }
+    if entry.failed:
+        document["failed"] = True
     if entry.details:
         document["details"] = dict(sorted(entry.details.items()))
     if entry.progress_at_ms:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from contextlib import suppress
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
@@ -91,6 +91,7 @@ class StreamPage(TypedDict):
     parts: list[StreamPart]
     next: int
     ended: bool
+    expired: NotRequired[bool]
 
 
 @ROUTES.add("GET", "/invocations", Admin.Query, extra_query=_FILTERS)
@@ -300,10 +301,13 @@ async def get_stream(
     """Return the items that an invocation has emitted.
 
     Write each part's items into a list at the part's index, replacing everything from there on. A part without items
-    only retracts earlier ones."""
+    only retracts earlier ones. After the stream's retention there are no parts, and expired is true."""
     page = await request.execute(Admin.GetStream, pb.GetStreamRequest(id=invocation, offset=offset))
     parts = [
         StreamPart(offset=part.offset, index=part.index, items=[item.decode("utf-8", "replace") for item in part.items])
         for part in page.parts
     ]
-    return Reply(StreamPage(parts=parts, next=page.next, ended=page.ended))
+    document = StreamPage(parts=parts, next=page.next, ended=page.ended)
+    if page.expired:
+        document["expired"] = True
+    return Reply(document)

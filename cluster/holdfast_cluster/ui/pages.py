@@ -3,6 +3,7 @@
 ::
 
     /ui/…            the pages
+    /ui/manual/….json    a page of the manual
     /ui/session      POST a token to sign in, DELETE to sign out; GET returns the permissions
     /ui/api/…        the REST interface     ┐ authenticated by the token in the cookie,
     /ui/call/…       POST to the ingress    ┘ and refused for cross-origin requests
@@ -19,6 +20,7 @@ from __future__ import annotations
 import gzip
 import hashlib
 import json
+import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -28,6 +30,7 @@ from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screeni
 from holdfast_cluster.security.caller import ANYONE
 from holdfast_cluster.security.permissions import ROLES, Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
+from holdfast_cluster.ui import manual
 
 DIRECTORY = Path(__file__).parent / "static"
 INDEX = "index.html"
@@ -103,6 +106,7 @@ requests where nothing else does: over plain HTTP, through a proxy that replaces
 COOKIE = b"holdfast"
 COOKIE_SECONDS = 30 * 86_400
 TOKEN_BYTES_MAX = 1_024
+_MANUAL_PAGE = re.compile(rb"/ui/manual/(.+)\.json")
 _PRIVATE_HEADERS = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
 
 
@@ -139,6 +143,8 @@ class Pages(Screening):
             responder.respond(405, _PRIVATE_HEADERS + b"allow: POST\r\n", _message("use POST to call a handler"))
         elif path.startswith(b"/ui/call/"):
             self._forward(self._ingress, b"/ui/call", request, responder)
+        elif request.method == b"GET" and (page := _MANUAL_PAGE.fullmatch(path)):
+            manual.serve_page(page[1].decode("latin-1"), responder)
         else:
             self._files.serve(path.decode("latin-1").removeprefix("/ui/"), request, responder)
 

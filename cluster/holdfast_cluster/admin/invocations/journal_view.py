@@ -46,6 +46,8 @@ class FrameSummary(msgspec.Struct, frozen=True):
     name: str
     detail: str
     completion_id: int = 0
+    failed: bool = False
+    """Whether the frame is a notification or the output, and its result is a failure."""
 
 
 def type_name(code: int) -> str:
@@ -74,6 +76,7 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
         raw=body,
         appended_at_ms=appended_ms,
         issued_at=_issued_at(body) if is_command(code) else "",
+        failed=shown.failed,
         details=_step_details(body) if code == M.RUN_COMPLETION else None,
     )
 
@@ -105,7 +108,8 @@ def describe(code: int, body: bytes) -> FrameSummary:
     """Summarize the frame with this type code and protobuf body."""
     try:
         if is_notification(code):
-            return _notification(code, pb.Notification.FromString(body))
+            notification = pb.Notification.FromString(body)
+            return msgspec.structs.replace(_notification(code, notification), failed=notification.HasField("failure"))
         formatter = _COMMANDS.get(code)
         if formatter is None:
             return FrameSummary("", f"({len(body):,} bytes)")
@@ -116,7 +120,7 @@ def describe(code: int, body: bytes) -> FrameSummary:
     if code == M.ONE_WAY_CALL:
         completion_id = message.invocation_id_notification_idx
     name = message.entry_name if code == M.SEND_SIGNAL else message.name
-    return FrameSummary(name, formatter(message), completion_id)
+    return FrameSummary(name, formatter(message), completion_id, code == M.OUTPUT and message.HasField("failure"))
 
 
 def format_signal(invocation_id: bytes, index: int) -> str:

@@ -59,6 +59,10 @@ export const list = texts => `(${texts.map(quote).join(", ")})`;
 /** Returns a LIKE pattern that matches any string containing `text` literally. */
 export const like = text => `${quote(`%${text.replace(/[\\%_]/g, "\\$&")}%`)} ESCAPE '\\'`;
 
+/** Returns whether a search text has the form NAME=VALUE. */
+export const isAttribute = text => /^[^\s=/]+=./s.test(text);
+
+export const manualPage = async name => (await request("GET", `manual/${part(name)}.json`)).document;
 export const session = async () => (await request("GET", "session")).document;
 export const signIn = async token => (await request("POST", "session", token)).document;
 export const signOut = () => request("DELETE", "session");
@@ -74,7 +78,8 @@ const COLUMNS =
 function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
-		row.attributes = Object.entries(JSON.parse(quoteBigIntegers(row.attributes ?? "{}"))).map(pair => pair.join("="));
+		const attributes = row.attributes?.startsWith("{") ? row.attributes : "{}"; // They may be hidden from the token.
+		row.attributes = Object.entries(JSON.parse(quoteBigIntegers(attributes))).map(pair => pair.join("="));
 	}
 	return rows;
 }

@@ -1,8 +1,10 @@
 // The shell around all pages: navigation, routing, refreshing, and error handling.
 import { h, patch } from "./dom.js";
 import * as api from "./api.js";
-import { clock, count } from "./format.js";
-import { empty, icon, link, permits, richText, state, stateOf, target, toObject } from "./parts.js";
+import { loadProblems, problems } from "./attention.js";
+import { clock, count, toggleUtc, usesUtc } from "./format.js";
+import { coversCluster, empty, icon, link, permits, richText } from "./parts.js";
+import { openSearch } from "./search.js";
 
 const PAGES = [
 	["", "Home", "home"],
@@ -20,6 +22,22 @@ const PAGES = [
 	["sql", "SQL", "sql"]
 ];
 
+const CLUSTER_PAGES = ["sources", "cluster", "backup"];
+const offeredPages = () => PAGES.filter(([path]) => coversCluster() || !CLUSTER_PAGES.includes(path));
+const MANUAL = ["manual", "Manual", "manual"];
+// The page of the manual that explains each page.
+const TOPICS = {
+	invocations: "invocations",
+	services: "programming-model",
+	deployments: "versions",
+	objects: "objects",
+	limits: "limits",
+	schedules: "schedules",
+	sources: "kafka",
+	cluster: "operations",
+	backup: "backup",
+	sql: "sql"
+};
 // The modules that show one item of a list, as in invocations/ID.
 const DETAIL_MODULES = { invocations: "invocation", jobs: "job", services: "service", schedules: "schedule" };
 
@@ -38,10 +56,10 @@ function frame() {
 		"nav",
 		{ id: "nav", label: "Pages" },
 		link("", { class: "brand", label: "Holdfast" }, h("img", { src: `${api.ROOT}logo.svg`, alt: "" }), h("span", "Holdfast")),
-		h("button.jump", { onclick: jump, label: "Go to" }, icon("search"), h("span", "Go to…"), h("kbd", "/")),
+		h("button.jump", { onclick: () => jump(), label: "Go to" }, icon("search"), h("span", "Go to…"), h("kbd", "/")),
 		h(
 			"div.pages",
-			PAGES.map(([path, name, shape]) =>
+			offeredPages().map(([path, name, shape]) =>
 				link(
 					path,
 					{ "aria-current": path === first ? "page" : null },
@@ -53,7 +71,14 @@ function frame() {
 		),
 		h(
 			"div.foot",
-			link("cluster", { class: `health ${health.tone}` }, icon(health.tone === "bad" ? "warning" : "completed"), h("span", health.text)),
+			health.text && link("cluster", { key: "health", class: `health ${health.tone}` }, icon(health.tone === "good" ? "completed" : "warning"), h("span", health.text)),
+			link(`manual/${Object.hasOwn(TOPICS, first) ? TOPICS[first] : "web-ui"}`, { key: "manual" }, icon("manual"), h("span", "Manual")),
+			h(
+				"button.plainly",
+				{ key: "time", title: `Show times in ${usesUtc() ? "local time" : "UTC"}`, onclick: () => (toggleUtc(), drawFrame(), page?.draw?.()) },
+				icon("running"),
+				usesUtc() ? "UTC" : "Local time"
+			),
 			permits.signed && h("button.plainly", { onclick: () => api.signOut().finally(() => location.reload()) }, "Sign out")
 		)
 	);
@@ -68,7 +93,7 @@ async function show() {
 	page?.stop();
 	const [name = "", ...rest] = here();
 	const main = document.getElementById("main");
-	const known = PAGES.find(([path]) => path === name);
+	const known = [...PAGES, MANUAL].find(([path]) => path === name);
 	const module = !known ? null : (rest[0] && DETAIL_MODULES[name]) || name || "home";
 	const me = (page = { stopped: false, stop: () => ((me.stopped = true), clearTimeout(me.timer), me.left?.()) });
 	drawFrame();
@@ -93,12 +118,13 @@ async function show() {
 		patch(main, h("main", { id: "main", tabindex: "-1", class: stale ? "old" : null }, stale, h("div", { class: `page ${module}`, key: location.pathname }, content)));
 		me.page.drawn?.();
 	};
+	me.draw = draw;
 	const problem = error =>
 		error.status === 401
 			? signIn()
 			: h(
 					"div.empty",
-					h("strong", error.status === 404 || error.status === 410 ? "Not found" : error.status === 0 || error.status === 503 ? "This node is not responding" : "Request failed"),
+					h("strong", error.status === 403 ? "Not allowed" : error.status === 404 || error.status === 410 ? "Not found" : error.status === 0 || error.status === 503 ? "This node is not responding" : "Request failed"),
 					h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
 					error.status === 0 || error.status === 503
 						? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
@@ -191,15 +217,19 @@ async function watch(mark) {
 	setTimeout(watch, pause, mark);
 }
 
+function healthOf({ nodes, partitions }) {
+	const members = nodes.filter(node => node.state !== "removed"),
+		alive = members.filter(node => node.alive).length;
+	if (!partitions.every(one => one.leader)) return { text: "Partitions without a leader", tone: "bad" };
+	return { text: `${alive} of ${count(members.length, "node")} up`, tone: alive === members.length ? "good" : "bad" };
+}
+
 async function pollHealth() {
 	if (!document.hidden && !mustSignIn) {
 		try {
-			const [cluster, { troubles }] = await Promise.all([api.cluster(), api.troubles()]);
-			const there = cluster.nodes.filter(node => node.state !== "removed"),
-				alive = there.filter(node => node.alive).length;
-			const led = cluster.partitions.every(one => one.leader);
-			health = { text: led ? `${alive} of ${count(there.length, "node")} up` : "Partitions without a leader", tone: led && alive === there.length ? "good" : "bad" };
-			attention = troubles.length;
+			const found = await loadProblems();
+			health = found.cluster ? healthOf(found.cluster) : { text: "", tone: "" };
+			attention = problems(found).length;
 		} catch {
 			health = { text: "No response", tone: "bad" };
 		}
@@ -208,71 +238,7 @@ async function pollHealth() {
 	setTimeout(pollHealth, 10_000);
 }
 
-/** Opens the search dialog for pages, services, objects and invocations. */
-async function jump() {
-	if (document.querySelector("dialog")) return;
-	let found = [],
-		at = 0,
-		asked = 0;
-	const open = entry => (box.close(), go(entry.to));
-	const results = () =>
-		h(
-			"ul",
-			{ role: "listbox", id: "found", label: "Results" },
-			found.map((entry, n) => h("li", { role: "option", id: `found-${n}`, "aria-selected": String(n === at), onclick: () => open(entry) }, ...entry.text)),
-			!found.length && h("li.quiet", "No matches.")
-		);
-	const search = async () => {
-		const text = field.value.trim(),
-			mine = ++asked;
-		const pages = PAGES.filter(([, name]) => name.toLowerCase().includes(text.toLowerCase())).map(([to, name, shape]) => ({ to, text: [icon(shape), name] }));
-		let rows = [];
-		if (text) {
-			const like = api.like(text),
-				id = /^inv_\w+$/.test(text);
-			rows = await api
-				.invocations(id ? `id = ${api.quote(text)}` : `target LIKE ${like} OR idempotency_key LIKE ${like} OR id LIKE ${like} ORDER BY created_at DESC LIMIT 9`)
-				.catch(() => []);
-		}
-		if (mine !== asked) return;
-		const things = new Map();
-		for (const { target_service_name: service, target_service_key: key, scope } of rows) {
-			if (service.includes(text)) things.set(service, { to: `services/${encodeURIComponent(service)}`, text: [icon("services"), service] });
-			if (key?.includes(text))
-				things.set(`${service}/${key} ${scope}`, {
-					to: toObject(service, key, scope),
-					text: [icon("objects"), `${service}/${key}`]
-				});
-		}
-		found = [...pages, ...things.values(), ...rows.map(row => ({ to: `invocations/${row.id}`, text: [state(stateOf(row), ""), target(row), h("code", row.id.slice(-8))] }))];
-		at = 0;
-		draw();
-	};
-	const draw = () => {
-		patch(box.lastChild, results());
-		field.setAttribute("aria-activedescendant", `found-${at}`);
-	};
-	const field = h("input", {
-		type: "search",
-		placeholder: "Id, service, key or idempotency key",
-		label: "Go to",
-		role: "combobox",
-		"aria-expanded": "true",
-		"aria-controls": "found",
-		oninput: search
-	});
-	field.onkeydown = event => {
-		const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-		if (step && found.length) event.preventDefault(), (at = (at + step + found.length) % found.length), draw();
-		if (event.key === "Enter" && found[at]) event.preventDefault(), open(found[at]);
-	};
-	const box = h("dialog.jumper", { label: "Go to" }, field, results());
-	box.onclose = () => box.remove();
-	box.onclick = event => void (event.target === box && box.close());
-	document.body.append(box);
-	box.showModal();
-	search();
-}
+const jump = () => openSearch([...offeredPages(), MANUAL], go);
 
 addEventListener("popstate", show);
 addEventListener("click", event => {

@@ -4,7 +4,7 @@ import * as api from "./api.js";
 import { moveDeployment, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
+import { ago, coversCluster, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
 
 const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
 export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
@@ -16,6 +16,7 @@ const isLatest = deployment => deployment.services.some(one => one.latest);
 
 export default function deployments({ load }) {
 	const button = (label, action, props) => actionButton("operate", label, () => action().then(load), props);
+	const clusterButton = (...given) => coversCluster() && button(...given);
 
 	return {
 		title: "Deployments",
@@ -35,8 +36,8 @@ export default function deployments({ load }) {
 					quiet(number(all.length)),
 					h("span.grow"),
 					all.some(one => !one.pinned && !isLatest(one)) && button("Remove unused…", removeDrainedDeployments),
-					versions.length > 0 && button("Roll back…", () => rollBackWorkers()),
-					button("Register…", registerDeployment, { class: "primary" })
+					versions.length > 0 && clusterButton("Roll back…", () => rollBackWorkers()),
+					clusterButton("Register…", registerDeployment, { class: "primary" })
 				),
 				incomplete(unfinished),
 				!all.length && empty("No deployment is registered", "Start a process with handlers and register its address, or start a worker."),
@@ -58,7 +59,7 @@ export default function deployments({ load }) {
 			reachability === "down",
 			[endpointStatus(deployment), h("b", address)],
 			failure && h("p.bad", failure),
-			h("footer.actions", button("Move…", () => moveDeployment(deployment)), button("Remove…", () => removeDeployment(deployment, address)))
+			h("footer.actions", clusterButton("Move…", () => moveDeployment(deployment)), button("Remove…", () => removeDeployment(deployment, address)))
 		);
 	}
 
@@ -73,7 +74,7 @@ export default function deployments({ load }) {
 			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
 				"footer.actions",
-				deployment.services.some(one => !one.latest) && button("Make latest…", () => rollBackWorkers(name)),
+				deployment.services.some(one => !one.latest) && clusterButton("Make latest…", () => rollBackWorkers(name)),
 				button("Remove…", () => removeDeployment(deployment, `version ${name}`))
 			)
 		);

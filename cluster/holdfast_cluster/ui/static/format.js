@@ -19,11 +19,35 @@ export function duration(ms) {
 /** A time is an ISO string or milliseconds since the epoch. */
 export const since = time => Date.now() - new Date(time);
 export const took = row => Date.parse(row.completed_at) - Date.parse(row.created_at);
-export const clock = iso => new Date(iso).toLocaleTimeString(undefined, { hour12: false });
-export const moment = iso => `${new Date(iso).toLocaleDateString(undefined, { day: "numeric", month: "short" })}, ${clock(iso)}`;
+
+/** Whether times are shown in UTC instead of the browser's time zone. The browser remembers the choice. */
+let utc = readChoice();
+export const usesUtc = () => utc;
+export function toggleUtc() {
+	utc = !utc;
+	try {
+		localStorage.setItem("time", utc ? "utc" : "local");
+	} catch {
+		// The browser blocks storage, so the choice lasts until the page is loaded again.
+	}
+}
+function readChoice() {
+	try {
+		return localStorage.getItem("time") === "utc";
+	} catch {
+		return false; // The browser blocks storage.
+	}
+}
+const timeZone = () => (utc ? "UTC" : undefined);
+
+export const clock = time => new Date(time).toLocaleTimeString(undefined, { hourCycle: "h23", timeZone: timeZone() });
+export function moment(time) {
+	const year = new Date(time).getFullYear() === new Date().getFullYear() ? undefined : "numeric";
+	return `${new Date(time).toLocaleDateString(undefined, { day: "numeric", month: "short", year, timeZone: timeZone() })}, ${clock(time)}${utc ? " UTC" : ""}`;
+}
+
 export const number = n => n.toLocaleString("en").replaceAll(",", "\u202f");
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
-export const short = id => `${id.slice(0, 4)}…${id.slice(-6)}`;
 
 /** Indents JSON without converting its values, because JavaScript's numbers have only 53 bits of precision. */
 export function pretty(text) {

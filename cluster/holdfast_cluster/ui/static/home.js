@@ -1,20 +1,16 @@
 // The home page: problems that need an operator, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { performOnMatching } from "./bulk.js";
+import { loadProblems, longQueue, problems } from "./attention.js";
 import { chart } from "./chart.js";
-import { count, duration, number } from "./format.js";
-import { actionButton } from "./forms.js";
-import { ago, choice, copy, empty, grid, head, icon, link, quiet, richText, toObject, url } from "./parts.js";
-import { actionLabel } from "./steering.js";
+import { duration, number } from "./format.js";
+import { choice, copy, empty, grid, head, icon, link, quiet, richText, url } from "./parts.js";
 
 const SPANS = [
 	[15, "15 min"],
 	[60, "1 hour"],
 	[360, "6 hours"]
 ];
-const SHAPES = { unreachable: ["warning", "failed"], paused: ["paused", "paused"], failing: ["failed", "failed"], backing_off: ["backing-off", "backing-off"] };
-const SCHEDULE_WORDS = { schedule_blocked: " cannot be planned", schedule_failed: " failed", schedule_skipped: " skipped a run", schedule_missed: " missed runs" };
 
 export default function home({ draw, load }) {
 	let minutes = 15;
@@ -22,19 +18,20 @@ export default function home({ draw, load }) {
 	return {
 		title: "Home",
 		every: 3000,
+		polls: true,
 		async load() {
-			const [history, { troubles }, held, deployments, cluster] = await Promise.all([
-				api.history(minutes),
-				api.troubles(),
+			const [history, found, held, deployments] = await Promise.all([
+				api.unlessForbidden(api.history(minutes)),
+				loadProblems(),
 				api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3"),
-				api.deployments(),
-				api.cluster()
+				// Without a leader for partition 0 there is no list of deployments, and the problems say why.
+				api.deployments().catch(error => (error.status === 503 || error.status === 0 ? null : Promise.reject(error)))
 			]);
-			return { history, troubles, held, deployments, cluster };
+			return { history, found, held, deployments };
 		},
 		view(data) {
-			if (!data.deployments.length) return first();
-			const todo = attention(data);
+			const todo = [...problems(data.found, load), ...data.held.map(longQueue)];
+			if (data.deployments?.length === 0 && !todo.length) return first();
 			return [
 				head("Home"),
 				h(
@@ -43,94 +40,14 @@ export default function home({ draw, load }) {
 					h("h2", { id: "todo" }, "Needs attention"),
 					todo.length ? h("ul.todo", todo) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
 				),
-				h(
-					"section",
-					{ label: "Activity" },
-					h(
-						"div.row",
-						h("h2", "Activity"),
-						choice(
-							"Time",
-							SPANS,
-							span => span === minutes,
-							span => ((minutes = span), draw(), load())
-						)
-					),
-					charts(data.history),
-					handlers(data.history)
-				)
+				data.history && activity(data.history)
 			];
 		}
 	};
 
-	function attention({ troubles, held, cluster }) {
-		const item = (key, shape, tone, title, detail, ...side) =>
-			h("li", { class: tone, key }, icon(shape), h("div", h("p", ...title), detail && h("p.why", ...detail)), h("div.side", ...side));
-		const reported = new Set(troubles.map(one => one.service || one.address || one.source || "the cluster is paused"));
-		const found = cluster.findings
-			.filter(finding => finding.severity !== "note" && ![...reported].some(name => finding.message.includes(name)))
-			.map(finding => item(finding.message, "warning", "failed", [finding.message], null, link("cluster", { class: "button" }, "Cluster")));
-		for (const one of troubles) {
-			const name = `${one.service}/${one.handler}`,
-				n = one.invocations,
-				[shape, tone] = SHAPES[one.kind] ?? SHAPES.unreachable;
-			const lasts = one.since_ms > 0 && quiet(" for ", ago(one.since_ms)),
-				why = one.reason && h("code", { title: one.reason }, one.reason);
-			if (one.kind === "cluster_paused") {
-				const detail = ["No handler starts and no timer fires until ", h("code", "holdfast cluster resume")];
-				found.unshift(item(one.kind, ...SHAPES.paused, [h("b", "The cluster is paused"), lasts], detail));
-				continue;
-			}
-			if (one.source) {
-				found.push(item(one.source, shape, tone, [h("b", one.source), " makes no progress", lasts], [why]));
-				continue;
-			}
-			if (one.schedule) {
-				const title = [h("b", one.schedule), SCHEDULE_WORDS[one.kind], one.schedules > 1 && quiet(` (one of ${number(one.schedules)})`)];
-				found.push(item(`${one.kind} ${name}`, shape, tone, title, [why], link("schedules", { class: "button" }, "Schedules")));
-				continue;
-			}
-			if (one.kind === "overloaded") {
-				found.push(item(`overloaded ${one.service}`, shape, tone, [h("b", one.service), " is overloaded and refuses new calls", lasts], [why]));
-				continue;
-			}
-			if (one.kind === "unreachable") {
-				found.push(
-					item(
-						one.address,
-						shape,
-						tone,
-						[h("b", one.address), " is not responding", lasts],
-						[n > 0 && `${count(n, "invocation waits", "invocations wait")} for it. `, why],
-						link("services", { class: "button" }, "Services")
-					)
-				);
-				continue;
-			}
-			const status = one.kind === "paused" ? "paused" : "backing-off",
-				to = n === 1 && one.invocation_id ? `invocations/${one.invocation_id}` : `invocations?status=${status}&service=${url(one.service)}&handler=${url(one.handler)}`;
-			const words = {
-				paused: n === 1 ? " is paused" : `: ${number(n)} are paused`,
-				failing: " fails on every attempt",
-				backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
-			}[one.kind];
-			const again = () => performOnMatching("resume", Object.entries({ status, service: one.service, handler: one.handler })).then(done => done && load());
-			found.push(
-				item(
-					`${one.kind} ${name}`,
-					shape,
-					tone,
-					[link(to, {}, h("b", name)), words, lasts],
-					[why],
-					n > 0 && actionButton("operate", actionLabel("resume", n, one.kind === "paused" ? "Resume" : "Retry now"), again)
-				)
-			);
-		}
-		for (const { service_name: service, service_key: key, scope, waiting } of held) {
-			const to = toObject(service, key, scope);
-			found.push(item(to, "pending", "pending", [link(to, {}, h("b", `${service}/${key}`)), ` has ${number(waiting)} queued calls`], null, link(to, { class: "button" }, "Details")));
-		}
-		return found;
+	function activity(history) {
+		const choose = span => ((minutes = span), draw(), load());
+		return h("section", { label: "Activity" }, h("div.row", h("h2", "Activity"), choice("Time", SPANS, span => span === minutes, choose)), charts(history), handlers(history));
 	}
 
 	function charts({ points, step }) {

@@ -2,8 +2,8 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { clock, count, duration, moment, number, pretty, took } from "./format.js";
-import { actionButton } from "./forms.js";
-import { ago, copy, facts, grid, icon, link, may, part, quiet, richText, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
+import { actionButton, warning } from "./forms.js";
+import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, richText, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
 import { completeAwakeable, sendSignal } from "./signals.js";
 import { ACTIONS, actionLabel, perform, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
@@ -20,7 +20,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	const inner = new Map(); // The journals of expanded callees.
 	let lead = []; // The entries loaded from the start of a long journal.
 	const items = []; // The items of the invocation's stream.
-	let next = 0;
+	let next = 0,
+		hasExpired = false; // Whether the stream's items have been deleted.
 	let scale = "auto",
 		name = id;
 
@@ -28,7 +29,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		title: name,
 		every: 1500,
 		async load() {
-			const [[row], first, lines] = await Promise.all([api.invocations(`id = ${api.quote(id)}`), api.journal(id, 0, PART), api.logs(id), emitted()]);
+			const [[row], first, lines] = await Promise.all([api.invocations(`id = ${api.quote(id)}`), api.journal(id, 0, PART), seesPayloads() ? api.logs(id) : [], seesPayloads() && emitted()]);
 			if (!row) throw new api.ApiError("invocation not found; a completed invocation is removed after its retention period", 404);
 			const journal = await rest(first),
 				called = journal.journal.filter(entry => entry.entry_type.endsWith("CallInvocationId")).map(entry => entry.detail);
@@ -67,7 +68,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				why?.invocations.length > 0 && whySection(why),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting),
 				failures(row, journal),
-				journal.size > 0 && !journal.journal.length
+				row.completed_at && !journal.journal.length
 					? h("p.note", icon("warning"), "The journal has been removed: it is retained for journal_retention after completion.")
 					: timeline({ lanes, createdAt, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && may("operate") && (lane => restart(row, lane)) }),
 				h(
@@ -79,7 +80,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 							: body("Result", journal.output)),
 					callees.length > 0 && family(callees)
 				),
-				items.length > 0 && part("Emitted", items.length > ITEMS && quiet(`The last ${ITEMS} of ${number(items.length)}`), h("pre", items.slice(-ITEMS).join("\n"))),
+				!seesPayloads() && hiddenPayloads("The input, the result, the log and the stream are"),
+				hasExpired && part("Stream", warning("The stream has expired, and its items were removed: it is retained for stream_retention after completion.")),
+				!hasExpired && items.length > 0 && part("Stream", items.length > ITEMS && quiet(`The last ${ITEMS} of ${number(items.length)}`), h("pre", items.slice(-ITEMS).join("\n"))),
 				lines.length > 0 &&
 					part(
 						"Log",
@@ -97,7 +100,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	async function emitted() {
 		const page = await api.stream(id, next);
 		for (const { index, items: more } of page.parts) items.splice(index, Infinity, ...more);
-		next = page.next;
+		[next, hasExpired] = [page.next, page.expired];
 	}
 
 	/** Adds the end of a long journal to its first page. The entries in between are loaded on request. */
@@ -154,7 +157,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function about(row) {
 		return facts([
 			["Id", copy(row.id)],
-			row.completed_at ? ["Duration", duration(took(row))] : ["Age", ago(row.created_at)],
+			["Duration", row.completed_at ? duration(took(row)) : [ago(row.created_at), " so far"]],
 			[
 				"Started",
 				h("time", { datetime: row.created_at }, moment(row.created_at)),
@@ -246,7 +249,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function body(name, text) {
-		return text != null && h("section", h("h2", name), h("pre", pretty(text) || "(empty)"));
+		return text != null && seesPayloads() && h("section", h("h2", name), h("pre", pretty(text) || "(empty)"));
 	}
 
 	function family(callees) {

@@ -60,7 +60,7 @@ export default function invocations({ draw, load, go }) {
 		return [...filter()]
 			.filter(([name]) => name !== "sort" && name !== without)
 			.map(([name, value]) => {
-				if (name === "target") return [/^[^\s=/]+=./s.test(value) ? "attribute" : "search", value];
+				if (name === "target") return [api.isAttribute(value) ? "attribute" : "search", value];
 				return [name, name === "since" && /^\d+$/.test(value) ? `${value}m` : value];
 			});
 	}
@@ -249,7 +249,7 @@ export default function invocations({ draw, load, go }) {
 					by("state", "State", ".c-state"),
 					by("target", "Target", ""),
 					h("th.c-id", "Id"),
-					by("age", "Age", ".c-n"),
+					by("age", "Started", ".c-n.c-age"),
 					by("took", "Duration", ".c-n"),
 					by("tries", "Attempts", ".c-n.c-tries"),
 					h("th.c-info", "Waiting for, or failure")
@@ -274,7 +274,7 @@ export default function invocations({ draw, load, go }) {
 			h("td.c-state", state(name)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
-			h("td.c-n.c-age", ago(row.created_at)),
+			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at ? duration(took(row)) : ""),
 			h("td.c-n.c-tries", row.attempt > 1 ? String(row.attempt) : ""),
 			h(

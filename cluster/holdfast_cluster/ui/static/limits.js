@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, previewList, warning } from "./forms.js";
-import { ago, empty, grid, head, incomplete, link, part, quiet, state, toast, url } from "./parts.js";
+import { ago, empty, grid, head, incomplete, link, part, quiet, state, toast, until, url } from "./parts.js";
 
 const UNLIMITED_AT_ONCE = 1_000_000_000;
 const SHOWN = 200;
@@ -63,7 +63,7 @@ export default function limits({ load }) {
 				one.name,
 				[h("b", one.name), one.rule && quiet(" by a rule")],
 				concurrency(one, "unlimited"),
-				rateText(one),
+				[one.rate_used != null && one.rate && quiet(`${number(one.rate_used)} of `), rateText(one), one.paused_until && h("p", state("paused"), ", resumes ", until(one.paused_until))],
 				number(one.running),
 				one.waiting ? link(toQueue(one.name), {}, number(one.waiting)) : quiet("0"),
 				one.next_since && ago(one.next_since),

@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, empty, filters, grid, head, icon, link, may, part, quiet, richText, toInvocation, toObject, until, url } from "./parts.js";
+import { ago, empty, filters, grid, head, hiddenPayloads, icon, link, may, part, quiet, richText, seesPayloads, toInvocation, toObject, until, url } from "./parts.js";
 import { changeValues, clearAll, editText } from "./state-actions.js";
 
 const SHOWN = 200;
@@ -16,6 +16,8 @@ export default function objects(page) {
 /** Returns the lock holder and queue length of each key that matches an SQL condition. */
 const locks = which => api.query(`SELECT service_name, service_key, scope, invocation_id, target, created_at, waiting FROM sys_keyed_service_status WHERE ${which}`);
 
+const payloadQuery = statement => (seesPayloads() ? api.query(statement) : []);
+
 function all({ go, load }) {
 	const wanted = () => new URLSearchParams(location.search).get("key") ?? "";
 	return {
@@ -25,11 +27,11 @@ function all({ go, load }) {
 			const like = api.like(wanted()),
 				which = `(service_key LIKE ${like} OR service_name LIKE ${like})`;
 			const [keys, held, lists] = await Promise.all([
-				api.query(
+				payloadQuery(
 					`SELECT service_name, service_key, scope, count(*) AS names, min(key || ' ' || value_utf8) AS sample FROM state WHERE ${which} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3 LIMIT ${SHOWN + 1}`
 				),
 				locks(`${which} ORDER BY waiting DESC LIMIT ${SHOWN}`),
-				api.query(`SELECT service_name, service_key, scope, count(*) AS lists FROM state_lists WHERE ${which} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3 LIMIT ${SHOWN + 1}`)
+				payloadQuery(`SELECT service_name, service_key, scope, count(*) AS lists FROM state_lists WHERE ${which} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3 LIMIT ${SHOWN + 1}`)
 			]);
 			const found = new Map();
 			for (const row of [...held, ...keys, ...lists]) {
@@ -49,6 +51,7 @@ function all({ go, load }) {
 					oninput: event => (go(`objects${event.target.value ? `?key=${url(event.target.value)}` : ""}`, { replace: true }), load())
 				})
 			),
+			!seesPayloads() && hiddenPayloads("Only locked keys are listed, because state is"),
 			found.length
 				? grid(
 						["Object", "State", "Lock holder", "#Waiting"],
@@ -59,7 +62,7 @@ function all({ go, load }) {
 								link(name, { class: "detail" }, quiet(`${row.service_name}/`), h("b", row.service_key), row.scope && quiet(` in ${row.scope}`)),
 								row.names
 									? [h("code.detail", row.sample), row.names > 1 && quiet(` and ${row.names - 1} more`), row.lists > 0 && quiet(`, ${count(row.lists, "list")}`)]
-									: quiet(row.lists ? count(row.lists, "list") : "none"),
+									: quiet(row.lists ? count(row.lists, "list") : seesPayloads() ? "none" : "hidden"),
 								row.target ? [toInvocation(row.invocation_id, row.target.split("/").at(-1)), quiet(" for ", ago(row.created_at))] : quiet("none"),
 								row.waiting ? h("b", number(row.waiting)) : quiet("0")
 							])
@@ -83,9 +86,9 @@ function one(service, stored, { draw, load }) {
 		every: 3000,
 		async load() {
 			const [{ entries, version, next_page_token: hasMore }, [lock], lists, queue] = await Promise.all([
-				api.state(service, stored),
+				seesPayloads() ? api.state(service, stored) : { entries: [] },
 				locks(which),
-				api.query(`SELECT key, length, size_bytes FROM state_lists WHERE ${which} ORDER BY key LIMIT ${SHOWN}`),
+				payloadQuery(`SELECT key, length, size_bytes FROM state_lists WHERE ${which} ORDER BY key LIMIT ${SHOWN}`),
 				api.query(`SELECT id, created_at, (SELECT target FROM sys_invocation v WHERE v.id = i.id) AS target FROM sys_inbox i WHERE ${which} ORDER BY sequence_number LIMIT 50`)
 			]);
 			const now = { __proto__: null },
@@ -126,7 +129,7 @@ function one(service, stored, { draw, load }) {
 					"div.pair.objects",
 					part(
 						"State",
-						h("textarea.code", {
+						!seesPayloads() ? hiddenPayloads("State is") : h("textarea.code", {
 							spellcheck: "false",
 							label: "State as JSON",
 							readonly: !may("administer"),

@@ -31,6 +31,7 @@ const SHAPES = {
 	backup: "M2.5 3h11v3h-11zM3.5 6v7h9V6M6.5 8.5h3",
 	jobs: "M2.5 4l1.2 1.2L6 3M8.5 4.2h5M2.5 8.5l1.2 1.2L6 7.5M8.5 8.7h5M8.5 13h5M3.5 13h1",
 	audit: "M4 2.5h6l2.5 2.5v8.5H4zM6.3 7.5h4M6.3 10.5h4",
+	manual: "M8 4v9.5M8 4C7 3 4.5 2.7 2.5 3v9.5c2-.3 4.5 0 5.5 1 1-1 3.5-1.3 5.5-1V3C11.5 2.7 9 3 8 4",
 	sql: "M3 4.5L6.5 8 3 11.5M8 12h5",
 	search: "M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3L13.5 13.5"
 };
@@ -152,3 +153,8 @@ export function toast(text) {
 export const permits = {};
 /** Returns whether the token has `permission`: call, read, operate or administer. */
 export const may = permission => !permits.known || !!permits[permission];
+/** Returns whether the token may see inputs, results, state, logs and streams. */
+export const seesPayloads = () => permits.payloads !== false;
+export const hiddenPayloads = what => h("p.quiet", `${what} hidden for this token.`);
+/** Returns whether the token is for all services, which actions and pages that concern the whole cluster require. */
+export const coversCluster = () => !permits.services;

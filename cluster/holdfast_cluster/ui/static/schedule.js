@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { duration, moment, number, pretty, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { facts, grid, head, incomplete, link, part, quiet, state, stateOf, toInvocation, until, url } from "./parts.js";
+import { facts, grid, head, incomplete, link, part, quiet, seesPayloads, state, stateOf, toInvocation, until, url } from "./parts.js";
 import { backfillSchedule, controlButtons, deleteSchedule, editSchedule } from "./schedule-actions.js";
 import { when } from "./schedules.js";
 
@@ -42,7 +42,7 @@ export default function schedule({ parts: [name], load, go }) {
 						? h("ul.list", one.next.map(time => h("li", moment(time), quiet(until(time)))))
 						: h("p.quiet", one.paused ? "Nothing is due while it is paused." : "It is not due any more.")
 				),
-				one.input_text && part("Input", h("pre", pretty(one.input_text)))
+				one.input_text && seesPayloads() && part("Input", h("pre", pretty(one.input_text)))
 			),
 			incomplete(recent),
 			one.failed > 0 && part("Failed runs", runs(failed, "None of them is retained.")),

@@ -2,11 +2,10 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { duration, pretty } from "./format.js";
-import { endpointStatus } from "./deployments.js";
 import { InputError, namedValues } from "./forms.js";
 import { copy, head, icon, link, may, quiet, toast, toInvocation, toObject } from "./parts.js";
 import { settingsSection } from "./service-settings.js";
-import { TYPES } from "./services.js";
+import { serviceStatus, TYPES } from "./services.js";
 
 /** Parses the headers of a call. Throws InputError for one that the browser would drop, or that the node would replace. */
 function headersOf({ headers, idempotencyKey }) {
@@ -39,18 +38,20 @@ export default function service({ parts: [name, wanted], draw, load }) {
 
 	return {
 		title: name,
+		every: 5000,
 		async load() {
-			const [one, settings, deployments, node] = await Promise.all([api.service(name), api.settings(name), api.deployments(), api.version()]);
+			const requests = [api.service(name), api.settings(name), api.deployments(), api.unfinishedCounts(), api.version()];
+			const [one, settings, deployments, unfinished, node] = await Promise.all(requests);
 			ingress = node.ingress_endpoint;
-			return { ...one, settings, deployment: deployments.find(dp => dp.id === one.deployment_id) };
+			return { ...one, settings, unfinished, deployment: deployments.find(dp => dp.id === one.deployment_id) };
 		},
-		view({ ty, documentation, handlers, deployment, revision, settings }) {
+		view({ ty, documentation, handlers, deployment, revision, settings, unfinished }) {
 			const handler = handlers.find(one => one.name === wanted) ?? handlers[0],
 				schema = handler.input_json_schema;
 			if (!made) [made, value] = [true, schema ? blank(schema, schema) : undefined];
 			const saveOpenApi = () => api.openApi(name).then(document => download(`${name}.json`, document), error => toast(error.message));
 			return [
-				head(name, quiet(TYPES[ty]), h("span.grow"), deployment && endpointStatus(deployment), quiet(`revision ${revision} on ${deployment?.address}`), h("button", { onclick: saveOpenApi }, "OpenAPI")),
+				head(name, quiet(TYPES[ty]), h("span.grow"), serviceStatus(name, deployment, unfinished), quiet(`revision ${revision} on ${deployment?.address}`), h("button", { onclick: saveOpenApi }, "OpenAPI")),
 				documentation && h("p.lead", documentation),
 				h(
 					"div.split",

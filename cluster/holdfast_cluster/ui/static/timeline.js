@@ -23,7 +23,7 @@ function factsOf(details) {
 	return [...all.filter(isText).map(([, value]) => value), ...all.filter(one => !isText(one)).map(one => one.join(" "))].join(" · ");
 }
 
-export function lanesOf(row, { journal, events, awaiting }, known, inner, now, depth = 0) {
+export function lanesOf(row, { journal, size, events, awaiting }, known, inner, now, depth = 0) {
 	const done = new Map(),
 		ids = new Map(),
 		lanes = [];
@@ -73,6 +73,7 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
+			failed: entry.failed || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
 			progress: entry.progress,
 			facts: entry.progress ?? factsOf(result?.details ?? {}),
@@ -82,6 +83,11 @@ export function lanesOf(row, { journal, events, awaiting }, known, inner, now, d
 		const unfolded = callee && inner?.get(callee);
 		if (unfolded) lanes.push(...lanesOf(unfolded.row, unfolded.journal, unfolded.known, inner, now, depth + 1));
 	}
+	// A killed invocation has no Output entry. Its open commands have no result, and must not look as if they still ran.
+	const endedAt = Date.parse(row.completed_at);
+	if (endedAt) for (const lane of lanes) if (lane.end === null) Object.assign(lane, { end: Math.max(lane.start, endedAt), unfinished: true });
+	if (row.completion_result === "failure" && !journal.some(entry => entry.entry_type === "Command: Output") && journal.at(-1)?.index === size - 1)
+		lanes.push({ key: `${row.id} end`, depth, kind: "Output", icon: "failed", what: "ends", name: "", start: endedAt, end: endedAt, failed: true, argument: row.completion_failure });
 	if (row.status === "pending" || row.status === "scheduled")
 		lanes.push({
 			key: `${row.id} begins`,
@@ -145,6 +151,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 	const scale = scaleOf(lanes, first, last, mode),
 		percent = t => `${(100 * scale.place(t)).toFixed(2)}%`;
 	const waits = !row.completed_at;
+	const isAfterGap = lane => lane.index >= gap.to || (lane.kind === "Output" && !lane.depth);
 
 	const bar = lane => {
 		const from = scale.place(lane.start),
@@ -164,7 +171,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 		return h(
 			"span.track",
 			h("span", {
-				class: `bar ${lane.icon} ${open ? "open" : ""} ${moment ? "moment" : ""} ${lane.of?.completion_result === "failure" ? "failed" : ""}`,
+				class: `bar ${lane.icon} ${open || lane.unfinished ? "open" : ""} ${moment ? "moment" : ""} ${lane.failed ? "failed" : ""}`,
 				style: { left: `${(100 * from).toFixed(2)}%`, width: `${(100 * (to - from)).toFixed(2)}%` }
 			}),
 			span &&
@@ -187,9 +194,11 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 				h(
 					"span.what",
 					{ style: { "--depth": lane.depth } },
-					icon(lane.icon),
+					lane.failed ? icon("failed", "bad") : icon(lane.icon),
 					lane.what && h("span.word", lane.what),
 					h("b", lane.name),
+					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : "failed"),
+					lane.unfinished && !lane.failed && h("span.word", "no result"),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
 					lane.facts ? h("span.line.facts", { title: lane.facts }, lane.facts) : lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
 				),
@@ -208,10 +217,10 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.line && [h("dt", "Line"), h("dd", h("code", lane.line))],
 					lane.details?.length > 0 && [h("dt", "Details"), h("dd", h("pre", lane.details.join("\n")))],
 					lane.progress != null && [h("dt", "Progress"), h("dd", h("pre", pretty(lane.progress)))],
-					h("dt", "Issued"),
+					h("dt", "Started"),
 					h("dd", `+${duration(lane.start - first)}`),
 					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", h("pre", pretty(lane.argument)))],
-					lane.result != null && lane.result !== "done" && [h("dt", "Result"), h("dd", h("pre", pretty(lane.result)))],
+					lane.result != null && lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
 					lane.callee && [h("dt", "Invocation"), h("dd", toInvocation(lane.callee, lane.callee))]
 				),
 				restart && lane.index && !lane.depth && h("button", { onclick: () => restart(lane) }, "Restart from here…")
@@ -246,9 +255,9 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					h("span.end", { style: { right: `${(100 * (1 - scale.place(now))).toFixed(2)}%` } }, waits ? "now" : duration(last - first))
 				)
 			),
-			gap ? lanes.filter(lane => !(lane.index >= gap.to)).map(line) : lanes.map(line),
+			gap ? lanes.filter(lane => !isAfterGap(lane)).map(line) : lanes.map(line),
 			gap && h("p.gap", { key: "gap" }, `${number(gap.to - gap.from)} more entries`, h("button", { onclick: gap.more }, "Load more")),
-			gap && lanes.filter(lane => lane.index >= gap.to).map(line),
+			gap && lanes.filter(isAfterGap).map(line),
 			!lanes.length && h("p.note.quiet", "The journal is empty.")
 		)
 	);

@@ -5,11 +5,33 @@ from dataclasses import dataclass, field
 
 from holdfast import Context, Rewind, Service
 from holdfast.agents import AgentItem, ApprovalPending, Text
+from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
 from tests.agents.journals import step_names
 
 CANCEL = object()
 """An answer that cancels the invocation instead."""
+
+
+def turn_model():
+    """Return a model that follows ``replies[prompt]`` in each turn, and then answers with the results of its tools.
+
+    An entry is a Reply, or an iterator with a Reply for each attempt.
+    """
+
+    def script(request):
+        replies = model.replies.get(request.prompt, [])
+        reply = replies[request.step] if request.step < len(replies) else Reply(" ".join(["Done:", *request.results]))
+        return next(reply) if hasattr(reply, "__next__") else reply
+
+    model = ScriptedModel(script)
+    model.replies = {}
+    return model
+
+
+def calling(*calls):
+    """Return a Reply that calls tools, each given as its name and its argument ``city``."""
+    return Reply(calls=[(name, {"city": city}) for name, city in calls])
 
 
 @dataclass

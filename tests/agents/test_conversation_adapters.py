@@ -27,10 +27,12 @@ def model():
 
 
 @pytest.fixture(params=FRAMEWORKS)
-def assistant(request, model, monkeypatch, tmp_path):
+async def assistant(request, model, monkeypatch, tmp_path):
     monkeypatch.setenv("MODEL_URL", model.url)
     monkeypatch.setenv("TRAVEL_DIRECTORY", str(tmp_path))
-    return runpy.run_module(f"tests.agents.travel.{request.param}_agent")["assistant"]
+    module = runpy.run_module(f"tests.agents.travel.{request.param}_agent")
+    async with module["client"]:  # The garbage collector would close it on the event loop of a later test.
+        yield module["assistant"]
 
 
 def last_request(model):

@@ -7,7 +7,12 @@ from dataclasses import dataclass, field
 import openai
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelCallLimitMiddleware, ModelFallbackMiddleware
+from langchain.agents.middleware import (
+    HumanInTheLoopMiddleware,
+    ModelCallLimitMiddleware,
+    ModelFallbackMiddleware,
+    dynamic_prompt,
+)
 from langchain.agents.structured_output import ToolStrategy
 from langchain.tools import ToolRuntime, tool
 from langchain_core.messages import ToolMessage
@@ -23,28 +28,17 @@ from holdfast import TerminalError
 from holdfast.adapters import current_context
 from holdfast.agents import Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.langgraph import durable
-from holdfast.agents.scripted import Hold, Reply, ScriptedModel
-from tests.agents.runs import complete
+from holdfast.agents.scripted import Hold, Reply
+from tests.agents.runs import calling, complete, turn_model
 
 
 @pytest.fixture
 async def server():
-    """A model that follows ``server.replies`` in each turn, and then answers with the results of its tools."""
-
-    def script(request):
-        replies = model.replies.get(request.prompt, [])
-        reply = replies[request.step] if request.step < len(replies) else Reply(" ".join(["Done:", *request.results]))
-        return next(reply) if hasattr(reply, "__next__") else reply
-
-    with ScriptedModel(script) as model, openai.DefaultHttpxClient() as blocking:
+    with turn_model() as model, openai.DefaultHttpxClient() as blocking:
         async with openai.DefaultAsyncHttpxClient() as client:  # A cached client would outlive this test's event loop.
             options = {"max_retries": 0, "stream_usage": True, "http_client": blocking, "http_async_client": client}
-            model.replies, model.chat = {}, ChatOpenAI(model="scripted", base_url=model.url, api_key="none", **options)
+            model.chat = ChatOpenAI(model="scripted", base_url=model.url, api_key="none", **options)
             yield model
-
-
-def calling(*calls):
-    return Reply(calls=[(name, {"city": city}) for name, city in calls])
 
 
 def ask(graph, answers=(), on_item=None, **options):
@@ -245,8 +239,10 @@ async def test_the_tools_of_an_mcp_server_are_steps(server):
 
 async def test_a_turn_continues_its_history_instead_of_the_checkpointers_thread(server):
     server.replies["go"] = [calling(("book", "Rome"))]
-    middleware = [HumanInTheLoopMiddleware({"book": True})]
-    agent = durable(create_agent(server.chat, [booking([])], middleware=middleware, checkpointer=InMemorySaver()))
+    prompt = dynamic_prompt(lambda request: f"Visit {request.runtime.context.cities}.")
+    middleware = [HumanInTheLoopMiddleware({"book": True}), prompt]
+    graph = create_agent(server.chat, [booking([])], middleware=middleware, checkpointer=InMemorySaver())
+    agent = durable(graph).turns(lambda ctx: {"context": Traveller(["Rome"])})
 
     async def approve(request):
         return Decision(request.tool == "book")
@@ -259,3 +255,4 @@ async def test_a_turn_continues_its_history_instead_of_the_checkpointers_thread(
     assert (await complete(body)).result == ("Done: booked Rome", ["human", "ai", "tool", "ai", "human", "ai"])
     *earlier, answer, _ = server.requests[-1].body["messages"]
     assert (earlier, answer["content"]) == (server.requests[1].body["messages"], "Done: booked Rome")
+    assert earlier[0]["content"] == "Visit ['Rome']."

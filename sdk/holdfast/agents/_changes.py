@@ -30,6 +30,7 @@ Changes: TypeAlias = list[Any]
 """The number of changes that a step's draft already included, followed by each `Change`. Empty if there are none."""
 
 CLASSES_MAX = 1_000
+_CONTAINERS: tuple[type, ...] = (list, dict, set, BaseModel, SimpleNamespace)
 _MERGEABLE = ("extend", "members")
 """The operations that parallel steps may apply to the same object."""
 
@@ -92,7 +93,7 @@ class Draft(Generic[T]):
         if id(after) in seen:
             return
         seen.add(id(after))
-        kind = cast("type[Any]", type(after))
+        kind: Any = after.__class__
         if issubclass(kind, set):
             if before != after:
                 yield ["members", path, [list(after - before), list(before - after)]]
@@ -124,7 +125,7 @@ def copy_data(value: T, opaque: tuple[type, ...] = ()) -> T:
 
 
 def _copy(value: Any, opaque: tuple[type, ...], copies: dict[int, Any], is_data: bool = False) -> Any:
-    kind = cast("type[Any]", type(value))
+    kind: Any = value.__class__
     if not (is_data or _is_data(kind, opaque)):
         return value
     if id(value) in copies:
@@ -134,7 +135,7 @@ def _copy(value: Any, opaque: tuple[type, ...], copies: dict[int, Any], is_data:
     twin = copies[id(value)] = copy.copy(value)
     if issubclass(kind, set):
         return twin
-    kinds = set(map(type, value if issubclass(kind, list) else _members(value).values()))
+    kinds: set[Any] = set(map(type, value if issubclass(kind, list) else _members(value).values()))
     if data := {each for each in kinds if _is_data(each, opaque)}:
         for key, each in _members(value).items():
             if type(each) in data:
@@ -173,9 +174,10 @@ def _apply(target: Any, operation: str, path: list[Any], value: Any) -> None:
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _is_data(kind: type, opaque: tuple[type, ...]) -> bool:
-    is_data = kind is tuple or issubclass(kind, list | dict | set | BaseModel | SimpleNamespace)
-    return (is_data or dataclasses.is_dataclass(kind)) and not issubclass(kind, opaque)
+def _is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
+    if issubclass(kind, opaque):
+        return False
+    return dataclasses.is_dataclass(kind) or kind is tuple or issubclass(kind, _CONTAINERS)
 
 
 def _is_plain_object(value: Any) -> bool:
@@ -184,10 +186,10 @@ def _is_plain_object(value: Any) -> bool:
 
 
 def _members(value: Any) -> dict[Any, Any]:
-    kind = cast("type[Any]", type(value))
+    kind: Any = value.__class__
     if issubclass(kind, dict):
         return cast("dict[Any, Any]", value)
-    if issubclass(kind, list | tuple):
+    if issubclass(kind, list) or kind is tuple:
         return dict(enumerate(value))
     if issubclass(kind, BaseModel):
         return {**vars(value), **(value.model_extra or {}), **(value.__pydantic_private__ or {})}

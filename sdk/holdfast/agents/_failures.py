@@ -27,6 +27,7 @@ class FailureLatch:
         self.check()
         try:
             yield
-        except (Cancelled, UsageError, NotDurable, *kinds) as error:
-            self._failure = self._failure or error
+        except Exception as error:
+            if self._failure is None and isinstance(error, (Cancelled, UsageError, NotDurable, *kinds)):
+                self._failure = error
             raise

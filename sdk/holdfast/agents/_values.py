@@ -19,7 +19,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -53,7 +53,7 @@ def decode(content: bytes) -> Any:
 
 
 def _write(value: Any) -> Any:
-    kind = cast("type[Any]", type(value))
+    kind: Any = value.__class__
     if kind in _SCALARS:
         return value
     if kind is list:
@@ -85,11 +85,10 @@ def _read(document: dict[str, Any]) -> Any:
 
 
 def _is_data_class(kind: Any) -> bool:
-    return isinstance(kind, type) and (
-        issubclass(kind, BaseModel | Enum)
-        or dataclasses.is_dataclass(kind)
-        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))  # pyright: ignore[reportUnknownArgumentType]
-    )
+    if not isinstance(kind, type):
+        return False
+    is_named_tuple = hasattr(kind, "_fields") and tuple in kind.__mro__
+    return is_named_tuple or dataclasses.is_dataclass(kind) or issubclass(kind, BaseModel | Enum)
 
 
 def _name_of(kind: type[Any]) -> str:
@@ -190,7 +189,7 @@ for _text in (UUID, Decimal, AnyUrl, AnyHttpUrl, HttpUrl):
     register(_text, _text.__name__, str, _text)
 register(type(Path()), "Path", str, Path)
 register(bytes, "bytes", lambda value: b64encode(value).decode(), b64decode)
-register(deque, "deque", lambda value: [list(value), value.maxlen], lambda parts: deque(*parts))
+register(deque, "deque", lambda value: [list(value), value.maxlen], lambda parts: deque[Any](*parts))
 register(OrderedDict, "OrderedDict", _items, OrderedDict)
 register(Counter, "Counter", _items, lambda items: Counter(dict(items)))
 register(datetime, "datetime", _write_datetime, _read_datetime)

@@ -1,4 +1,4 @@
-"""A scripted model behind OpenAI's chat completions API, on loopback, for tests and examples that need no API key::
+"""A scripted model behind OpenAI's Chat Completions and Responses APIs, for tests and examples that need no key::
 
     def script(request: Request) -> Reply:
         if request.step == 0:
@@ -38,7 +38,7 @@ class Request:
     """A request that the model has received."""
 
     body: dict[str, Any]
-    """The request's JSON, with ``model``, ``messages``, ``tools`` and ``stream``."""
+    """The request's JSON, with ``model``, ``tools``, ``stream``, and ``messages`` or ``input``."""
 
     @property
     def prompt(self) -> str:
@@ -56,7 +56,7 @@ class Request:
         return [_text_of(message) for message in self._turn() if message["role"] == "tool"]
 
     def _turn(self) -> list[dict[str, Any]]:
-        messages: list[dict[str, Any]] = self.body["messages"]
+        messages: list[dict[str, Any]] = self.body.get("messages") or list(_messages_of(self.body["input"]))
         return messages[max((at for at, message in enumerate(messages) if message["role"] == "user"), default=0) :]
 
 
@@ -146,8 +146,8 @@ class _Connection(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         length = int(self.headers.get("content-length", 0))
-        if not self.path.endswith("/chat/completions") or not 0 < length <= REQUEST_BYTES_MAX:
-            self.send_error(404, "the scripted model serves only POST /v1/chat/completions, with a JSON body")
+        if not self.path.endswith(("/chat/completions", "/responses")) or not 0 < length <= REQUEST_BYTES_MAX:
+            self.send_error(404, "the scripted model serves only POST /v1/chat/completions and /v1/responses")
             return
         content = self.rfile.read(length)
         if len(content) < length:
@@ -158,7 +158,7 @@ class _Connection(BaseHTTPRequestHandler):
             reply = self._server.script(request)
         except Exception as error:  # noqa: BLE001 - the client gets it, with a status that is not retried
             reply = Reply(f"the script raised {error!r}", status=400)
-        answer = _Answer(request, reply, length)
+        answer = (_ResponsesAnswer if self.path.endswith("/responses") else _Answer)(request, reply, length)
         if reply.status == 200 and request.body.get("stream"):
             self._stream(reply, answer)
             return
@@ -199,11 +199,11 @@ class _Connection(BaseHTTPRequestHandler):
 
 
 class _Answer:
-    """A reply in the API's two formats."""
+    """A reply of the Chat Completions API, whole or as a stream."""
 
     def __init__(self, request: Request, reply: Reply, request_bytes: int) -> None:
         self.words: list[str] = re.findall(r"\S+\s*|\s+", reply.text)
-        self._calls = [
+        self._calls: list[dict[str, Any]] = [
             {
                 "id": f"call_{secrets.token_hex(8)}",
                 "type": "function",
@@ -211,7 +211,8 @@ class _Answer:
             }
             for name, arguments in reply.calls
         ]
-        self._head = {"id": f"chatcmpl-{secrets.token_hex(8)}", "created": 1, "model": request.body.get("model")}
+        self._head: dict[str, Any] = {"id": f"chatcmpl-{secrets.token_hex(8)}", "created": 1}
+        self._head["model"] = request.body.get("model")
         self._end = {"index": 0, "finish_reason": "tool_calls" if reply.calls else "stop"}
         read, written = request_bytes // CHARACTERS_PER_TOKEN, len(self.words) + len(self._calls)
         self._usage = {"prompt_tokens": read, "completion_tokens": written, "total_tokens": read + written}
@@ -228,6 +229,48 @@ class _Answer:
         for delta in deltas:
             yield {**head, "choices": [{"index": 0, "delta": delta}]}
         yield {**head, "choices": [{**self._end, "delta": {}}], "usage": self._usage}
+
+
+class _ResponsesAnswer(_Answer):
+    """A reply of the Responses API, whole or as a stream."""
+
+    def whole(self) -> dict[str, Any]:
+        token = self._head["id"].removeprefix("chatcmpl-")
+        text = {"type": "output_text", "text": "".join(self.words), "annotations": list[Any]()}
+        message = {"type": "message", "id": f"msg_{token}", "role": "assistant", "status": "completed"}
+        output: list[dict[str, Any]] = [{**message, "content": [text]}] if self.words else []
+        output += ({"type": "function_call", "call_id": call["id"], **call["function"]} for call in self._calls)
+        usage = {
+            "input_tokens": self._usage["prompt_tokens"],
+            "input_tokens_details": {"cached_tokens": 0},
+            "output_tokens": self._usage["completion_tokens"],
+            "output_tokens_details": {"reasoning_tokens": 0},
+            "total_tokens": self._usage["total_tokens"],
+        }
+        head = {"id": f"resp_{token}", "object": "response", "created_at": 1, "model": self._head["model"]}
+        return {**head, "status": "completed", "output": output, "usage": usage}
+
+    def chunks(self) -> Iterator[dict[str, Any]]:
+        response = self.whole()
+        yield {"type": "response.created", "response": {**response, "status": "in_progress", "output": []}}
+        for word in self.words:
+            place = {"item_id": response["output"][0]["id"], "output_index": 0, "content_index": 0}
+            yield {"type": "response.output_text.delta", "delta": word, **place}
+        for index, item in enumerate(response["output"]):
+            for event in ("added", "done") if item["type"] == "function_call" else ("done",):
+                yield {"type": f"response.output_item.{event}", "output_index": index, "item": item}
+        yield {"type": "response.completed", "response": response}
+
+
+def _messages_of(items: str | list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Convert the input of the Responses API to messages. Consecutive items of the model are one message."""
+    previous = None
+    for item in [{"role": "user", "content": items}] if isinstance(items, str) else items:
+        is_result = str(item.get("type")).endswith("_output")
+        role = "tool" if is_result else item.get("role", "assistant")
+        if role != "assistant" or previous != role:
+            yield {"role": role, "content": item.get("output" if is_result else "content")}
+        previous = role
 
 
 def _text_of(message: dict[str, Any]) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, cast
 
@@ -45,9 +44,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         self._lock = threading.Lock()
         self._checkpoints: dict[str, dict[str, str]] = {}  # by namespace and id, oldest first
         self._writes: dict[str, dict[str, dict[str, str]]] = {}  # by namespace, checkpoint id and task id
-        if (progress := last_progress(bytes)) is not None:
-            content = zlib.decompress(progress)
-        if content:
+        if content := last_progress(bytes, content):
             self._checkpoints, self._writes = decode(content)
 
     def dump(self) -> bytes:
@@ -58,7 +55,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         """Record the progress without waiting for the node, like LangGraph's default durability. A nested graph's
         thread must not wait: an ``async def`` that calls ``invoke`` blocks the event loop until that thread ends."""
         try:
-            record_progress(zlib.compress(self.dump()))
+            record_progress(self.dump())
         except TerminalError as error:
             if not self._is_too_large:
                 _logger.warning("after a crash, a graph that this step calls will repeat finished nodes: %s", error)

@@ -1,10 +1,14 @@
 """The entry points of a durable graph."""
 
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Generator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
-from typing import Any, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, messages_from_dict
 from langchain_core.runnables import RunnableConfig
@@ -18,7 +22,8 @@ from holdfast.adapters import current_context, inline_executor, skip_frames
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._options import check_tool_names
 from holdfast.agents._steps import AgentSteps
-from holdfast.agents._turn import Approver, TurnResult
+from holdfast.agents._turn import Approver, TurnResult, TurnRunner
+from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._checkpoints import ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
@@ -59,6 +64,14 @@ class DurableGraph:
         if builder.tools is not None:
             check_tool_names(options, builder.tools)
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            raise AttributeError(
+                f"a durable graph has no {name}: in an `async def` handler use ainvoke or astream, and in a step or "
+                "outside of handlers use its attribute `graph`"
+            )
+
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
         """Run the graph to its end, through all its interrupts. The arguments are those of LangGraph's ``ainvoke``."""
         if (ctx := current_context()) is None:
@@ -86,14 +99,26 @@ class DurableGraph:
                     yield item
         await call.finish()
 
-    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+    def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
+        """Return a runner for a conversation that passes further arguments to ``ainvoke``::
+
+            Conversation("chat", assistant.turns(lambda ctx: {"context": Customer(ctx.key)}))
+
+        ``arguments`` is handler code, and receives the context of the turn.
+        """
+        return TurnsWithArguments(self.run_turn, arguments)
+
+    async def run_turn(
+        self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **arguments: Any
+    ) -> TurnResult:
         """Run a turn of a conversation, whose history takes the place of the graph's checkpointer."""
         if "messages" not in self.graph.channels:
             raise UsageError(f"a conversation needs a graph whose state has messages, but {self.graph.name} has none")
         question = HumanMessage(message, id=str(ctx.uuid()))
         given = [*messages_from_dict(history), question]
         steps = AgentSteps(ctx, self._options, approve)
-        state = await self._invoke(_Call(self._twin, steps, {"messages": given}, None, {}, uses_thread=False))
+        config = arguments.pop("config", None)
+        state = await self._invoke(_Call(self._twin, steps, {"messages": given}, config, arguments, uses_thread=False))
         known = {each.id for each in given}
         added: list[BaseMessage] = [each for each in state["messages"] if each.id not in known]
         output = state.get("structured_response")
@@ -132,7 +157,7 @@ class _Call:
                     f"the graph {graph.name} has a checkpointer, so it needs a thread, as in "
                     '{"configurable": {"thread_id": ctx.id}}; a durable graph also works without a checkpointer'
                 )
-            self._thread = ThreadCheckpoints(cast("BaseCheckpointSaver[Any]", graph.checkpointer), steps)  # pyright: ignore[reportUnknownMemberType]
+            self._thread = ThreadCheckpoints(graph.checkpointer, steps)
             self.kwargs = kwargs | {"durability": "exit"}
         own = {RUN: self._run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}
@@ -148,7 +173,7 @@ class _Call:
 
 def _check_arguments(input: Any, kwargs: dict[str, Any]) -> Sequence[str]:
     """Raise UsageError for arguments that a durable run can't honour. Return the stream modes."""
-    if isinstance(input, Command) and cast("Command[Any]", input).resume is not None:
+    if isinstance(input, Command) and input.resume is not None:
         raise UsageError("a durable graph is not resumed with a Command: it waits, so resolve the pending approval")
     if kwargs.get("interrupt_before") or kwargs.get("interrupt_after"):
         raise breakpoints_refused("this run of the graph", UsageError)

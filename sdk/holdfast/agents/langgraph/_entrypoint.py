@@ -5,6 +5,10 @@ its tasks. The same is done here. A plain ``def`` body can't block the handler's
 whenever it needs the result of an unfinished task.
 """
 
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import asyncio

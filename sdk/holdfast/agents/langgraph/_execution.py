@@ -9,6 +9,10 @@ collected in an outcome, which is the step's result. The outcome is a dict with 
 * ``state``, ``messages`` and ``context``: what was changed in place.
 """
 
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import asyncio

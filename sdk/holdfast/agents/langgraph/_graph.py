@@ -3,6 +3,10 @@
 The copy runs in the handler. Its channels and reducers, and the choice of the next nodes, are computed again on replay.
 """
 
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import copy
@@ -86,7 +90,7 @@ class GraphBuilder:
         # A step retries and times its executions itself. For a group of steps, LangGraph does so with durable timers.
         kept: dict[str, Any] = {"retry_policy": None, "timeout": None}
         if isinstance(node.bound, Pregel):
-            function = _subgraph(self.build(cast("Graph", node.bound)))
+            function = _subgraph(self.build(node.bound))
             kept = {"retry_policy": [each._replace(jitter=False) for each in policy.retries]}
         elif private.PREVIOUS_CHANNEL in graph.channels:
             self.nodes = None

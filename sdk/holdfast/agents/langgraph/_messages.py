@@ -4,6 +4,10 @@ LangChain and LangGraph give a random id to each message that has none. A record
 such a message on replay, and a recorded edit would add a second one.
 """
 
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import copy
@@ -27,7 +31,7 @@ for _kind in (Item, SearchItem):
         _kind,
         _kind.__name__,
         lambda item: {name: getattr(item, name) for name in item.dict()},
-        cast("Any", lambda fields, kind=_kind: kind(**fields)),  # pyright: ignore[reportUnknownLambdaType]
+        cast("Any", lambda fields, kind=_kind: kind(**fields)),
     )
 
 
@@ -37,14 +41,14 @@ def with_stable_ids(ctx: Context, value: Any) -> Any:
 
     def renamed(field: Any) -> Any:
         if type(field) is list:
-            return [renamed(item) if isinstance(item, BaseMessage) else item for item in cast("list[Any]", field)]
+            return [renamed(item) if isinstance(item, BaseMessage) else item for item in field]
         is_generated = isinstance(field, BaseMessage) and (field.id is None or "id" not in field.model_fields_set)
         return field.model_copy(update={"id": str(ctx.uuid())}) if is_generated else field
 
     if not any(messages_in(value)):
         return value
     if isinstance(value, Command):
-        return replace(cast("Command[Any]", value), update=with_stable_ids(ctx, value.update))
+        return replace(value, update=with_stable_ids(ctx, value.update))
     if isinstance(value, list | BaseMessage):
         return renamed(value)
     twin = copy.copy(value)
@@ -78,12 +82,12 @@ def name_result(value: Any) -> None:
 def messages_in(value: Any) -> Iterator[BaseMessage]:
     """Yield the messages in a state or an update: those that are its values, or are in lists that are."""
     if isinstance(value, Command):
-        value = cast("Command[Any]", value).update
+        value = value.update
     if isinstance(value, BaseMessage):
         yield value
         return
     for field in _fields(value).values():
-        items = cast("list[Any]", field) if isinstance(field, list) else [field]
+        items = field if isinstance(field, list) else [field]
         if kinds := {kind for kind in set(map(type, items)) if issubclass(kind, BaseMessage)}:
             yield from (item for item in items if type(item) in kinds)
 
@@ -97,15 +101,15 @@ class MessageEdits:
 
     def __init__(self, state: Any) -> None:
         self._messages = list(messages_in(state))
-        self._before = [message.__dict__.copy() for message in self._messages]
+        self._before = [vars(message).copy() for message in self._messages]
 
     def edited(self) -> list[BaseMessage]:
-        return [now for now, before in zip(self._messages, self._before, strict=True) if now.__dict__ != before]
+        return [now for now, before in zip(self._messages, self._before, strict=True) if vars(now) != before]
 
     def undo(self) -> None:
         """Restore the messages, so that only a recorded result changes them."""
         for message, before in zip(self._messages, self._before, strict=True):
-            if message.__dict__ != before:
+            if vars(message) != before:
                 vars(message).update(before)
 
 

@@ -70,12 +70,10 @@ class NodePolicy:
 def check_graph_options(options: GraphOptions) -> None:
     """Raise DefinitionError for an unknown or invalid option."""
     check_options(cast("AgentOptions", {k: v for k, v in options.items() if k not in ("nodes", "raises")}))
-    nodes: Any = options.get("nodes", {})
-    if not (
-        isinstance(nodes, Mapping) and all(isinstance(each, Mapping) for each in options.get("nodes", {}).values())
-    ):
+    nodes = options.get("nodes", {})
+    if not (_is_mapping(nodes) and all(map(_is_mapping, nodes.values()))):
         raise DefinitionError(f"nodes must map the names of nodes to their options, got {nodes!r}")
-    for name, each in options.get("nodes", {}).items():
+    for name, each in nodes.items():
         if unknown := sorted(each.keys() - {"retry", "timeout", "limit"}):
             raise DefinitionError(f"node {name!r} has no option {unknown[0]!r}; its options are retry, timeout, limit")
         check_options(cast("AgentOptions", {f"model_{option}": value for option, value in each.items()}))
@@ -91,6 +89,10 @@ def check_node_names(options: GraphOptions, known: Collection[str]) -> None:
             f"nodes has options for {', '.join(map(repr, unknown))}, but the nodes and routers that run as steps are "
             f"{sorted(known)}"
         )
+
+
+def _is_mapping(value: object) -> bool:
+    return isinstance(value, Mapping)
 
 
 def _is_exception(entry: object) -> bool:

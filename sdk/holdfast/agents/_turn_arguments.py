@@ -1,0 +1,22 @@
+"""Lets a conversation pass further arguments to each run of an agent."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from holdfast import Context
+from holdfast.agents._turn import Approver, TurnResult
+
+
+@dataclass(frozen=True)
+class TurnsWithArguments:
+    """The `TurnRunner` that an adapter's ``turns`` returns."""
+
+    run: Callable[..., Awaitable[TurnResult]]
+    """The adapter's ``run_turn``, which takes the arguments as keywords."""
+    arguments: Callable[[Any], Mapping[str, Any]]
+
+    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+        return await self.run(ctx, history, message, approve, **self.arguments(ctx))

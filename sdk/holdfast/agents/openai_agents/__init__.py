@@ -1,0 +1,21 @@
+"""Makes an agent of the OpenAI Agents SDK durable::
+
+    from holdfast.agents.openai_agents import durable
+
+    assistant = durable(agent)
+
+    @travel.handler
+    async def ask(ctx: Context, question: str) -> str:
+        return (await assistant.run(question)).final_output
+
+Each model call, tool call and guardrail is a step, also in the agents that it hands off to or uses as tools.
+"""
+
+from holdfast.agents._versions import require_framework
+
+require_framework(__name__, "openai-agents")
+
+from holdfast.agents.openai_agents._durable import DurableAgent, durable  # noqa: E402
+from holdfast.agents.openai_agents._runner import DurableStream  # noqa: E402
+
+__all__ = ["DurableAgent", "DurableStream", "durable"]

@@ -1,0 +1,117 @@
+"""The entry points of a durable agent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, TypeVar, Unpack, cast
+
+from agents import (
+    Agent,
+    FunctionTool,
+    Handoff,
+    MultiProvider,
+    Runner,
+    RunResult,
+    RunResultStreaming,
+    TResponseInputItem,
+)
+from agents.run_config import RunOptions
+from pydantic_core import to_jsonable_python
+
+from holdfast import Context, DefinitionError, UsageError
+from holdfast.adapters import current_context, skip_frames
+from holdfast.agents._options import AgentOptions, check_options, check_tool_names
+from holdfast.agents._steps import AgentSteps
+from holdfast.agents._turn import Approver, TurnResult, TurnRunner
+from holdfast.agents._turn_arguments import TurnsWithArguments
+from holdfast.agents.openai_agents import _internals as private
+from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
+from holdfast.agents.openai_agents._run import AgentRun
+from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream
+from holdfast.agents.openai_agents._tools import is_hosted, original_of
+
+TContext = TypeVar("TContext")
+
+skip_frames("agents")
+
+
+def durable(agent: Agent[TContext], **options: Unpack[AgentOptions]) -> DurableAgent[TContext]:
+    """Return a durable version of an agent, which itself is not changed. `AgentOptions` lists the options.
+
+    Raises DefinitionError for an invalid option, and for a tool or setting that can't be made durable.
+    """
+    return DurableAgent(agent, options)
+
+
+class DurableAgent(Generic[TContext]):
+    """An agent whose calls are steps when a handler runs it. In a step and outside of handlers, it runs unchanged."""
+
+    def __init__(self, agent: Agent[TContext], options: AgentOptions) -> None:
+        if not isinstance(cast("object", agent), Agent):
+            raise DefinitionError(f"durable takes an Agent of the OpenAI Agents SDK, got {type(agent).__name__}")
+        check_options(options)
+        self.agent: Agent[TContext] = original_of(agent)
+        """The original agent."""
+        self._options = options
+        self._provider = MultiProvider()
+        reachable = list(reachable_agents(self.agent))
+        for each in reachable:
+            if problem := agent_problem(each):
+                raise DefinitionError(problem)
+        if all(map(_has_fixed_tools, reachable)):
+            check_tool_names(options, {tool.name for each in reachable for tool in each.tools if _is_step(tool)})
+
+    async def run(self, input: str | list[TResponseInputItem], **options: Unpack[RunOptions[TContext]]) -> RunResult:
+        """Run the agent to its end, through all its approvals. The options are those of ``Runner.run``."""
+        if (ctx := current_context()) is None:
+            return await Runner.run(self.agent, input, **options)
+        return await self._runner(ctx, None).run(self.agent, input, **_checked(options))
+
+    def run_streamed(
+        self, input: str | list[TResponseInputItem], **options: Unpack[RunOptions[TContext]]
+    ) -> RunResultStreaming | DurableStream:
+        """Start the agent like ``Runner.run_streamed``. Read the result's ``stream_events()`` to their end."""
+        if (ctx := current_context()) is None:
+            return Runner.run_streamed(self.agent, input, **options)
+        return self._runner(ctx, None).run_streamed(self.agent, input, **_checked(options))
+
+    def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
+        """Return a runner for a conversation that passes further arguments to ``run``::
+
+            Conversation("chat", assistant.turns(lambda ctx: {"context": Customer(ctx.key)}))
+
+        ``arguments`` is handler code, and receives the context of the turn.
+        """
+        return TurnsWithArguments(self.run_turn, arguments)
+
+    async def run_turn(
+        self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **arguments: Any
+    ) -> TurnResult:
+        """Run a turn of a conversation. Each turn starts at this agent, whatever the previous one has handed off to."""
+        if stored := [name for name in ("session", "conversation_id", "previous_response_id") if arguments.get(name)]:
+            raise UsageError(f"a conversation stores the history itself, so its turns take no {stored[0]}")
+        question = {"role": "user", "content": message}
+        result = await self._runner(ctx, approve).run(self.agent, [*history, question], **_checked(arguments))
+        added = [item.to_input_item() for item in result.new_items if item.type != "tool_approval_item"]
+        return TurnResult(to_jsonable_python(result.final_output), to_jsonable_python([question, *added]))
+
+    def _runner(self, ctx: Context, approve: Approver | None) -> DurableRunner:
+        return DurableRunner(AgentRun(AgentSteps(ctx, self._options, approve), self._provider))
+
+
+def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Raise UsageError for an unknown option, which the SDK's inner runner would ignore."""
+    known = RunOptions.__annotations__
+    if unknown := [name for name in options if name not in known]:
+        raise UsageError(f"a run has no option {unknown[0]!r}; its options are {', '.join(known)}")
+    return dict(options)
+
+
+def _has_fixed_tools(agent: Agent[Any]) -> bool:
+    """Return whether no MCP server or hand-built handoff can add tools at run time."""
+    handoffs = [each for each in agent.handoffs if isinstance(each, Handoff)]
+    return not agent.mcp_servers and all(private.target_of(each) is not None for each in handoffs)
+
+
+def _is_step(tool: Any) -> bool:
+    return not is_hosted(tool) and not (isinstance(tool, FunctionTool) and private.agent_of_tool(tool) is not None)

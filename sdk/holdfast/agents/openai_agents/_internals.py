@@ -1,0 +1,103 @@
+"""The private and experimental names of the Agents SDK that the adapter needs. No other module uses one.
+
+The SDK has no extension point for durable execution, so the adapter runs copies of the agents, whose models, tools and
+guardrails it replaces. That needs a few facts which the SDK keeps to itself. It supports one minor version.
+"""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import copy
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
+
+from agents import Agent, FunctionTool, Handoff, Model
+from agents import tool as sdk_tool
+from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure_error_function
+from agents.tool_context import ToolContext
+
+__all__ = ["AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
+
+Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
+
+_TOOL_NOTES = ("_custom_data", sdk_tool._DEFAULT_FAILURE_HANDLED_ATTR)
+"""The attributes of its context in which a tool call leaves information for the runner."""
+
+
+class ModelProxy(Model):
+    """Forwards the private methods with which the runner adapts its requests to a model."""
+
+    def __init__(self, model: Model) -> None:
+        self._model = model
+
+    def _get_request_settings(self, settings: Any, **options: Any) -> Any:
+        return self._model._get_request_settings(settings, **options)
+
+    def _supports_default_prompt_cache_key(self) -> bool:
+        return bool(getattr(self._model, "_supports_default_prompt_cache_key", bool)())
+
+
+class _Invoker(sdk_tool._FailureHandlingFunctionToolInvoker):
+    """Replaces a tool's ``on_invoke_tool``. With this base class, a ``needs_approval`` function keeps the SDK's check
+    that the tool gets the same arguments as the function has seen."""
+
+    def __init__(self, original: object, invoke: Invoke) -> None:
+        self._original = original
+        self._invoke = invoke
+
+    def __agents_bind_function_tool__(self, function_tool: FunctionTool) -> _Invoker:
+        return self
+
+    def _get_wrapped_callable(self) -> Any:
+        return self._invoke
+
+    def prepare_arguments(self, input: str, tool_name: str) -> Any:
+        prepare = getattr(self._original, "prepare_arguments", None)
+        return None if prepare is None else prepare(input, tool_name)
+
+    async def __call__(self, ctx: ToolContext[Any], input: str) -> Any:
+        return await self._invoke(ctx, input)
+
+
+def with_invoker(tool: FunctionTool, invoke: Invoke) -> FunctionTool:
+    twin = copy.copy(tool)
+    twin.on_invoke_tool = _Invoker(tool.on_invoke_tool, invoke)
+    return twin
+
+
+async def invoke_tool(
+    tool: FunctionTool, context: ToolContext[Any], arguments: str, is_raised: Callable[[Exception], bool]
+) -> Any:
+    """Call a tool with its own timeout. Its ``failure_error_function`` gets only the errors that are not raised."""
+    bare = sdk_tool.set_function_tool_failure_error_function(copy.copy(tool), None)
+    try:
+        return await invoke_function_tool(function_tool=bare, context=context, arguments=arguments)
+    except Exception as error:
+        if is_raised(error):
+            raise
+        text = await maybe_invoke_function_tool_failure_error_function(function_tool=tool, context=context, error=error)
+        if text is None:
+            raise
+        return text
+
+
+def tool_notes(context: ToolContext[Any]) -> dict[str, Any]:
+    """Return the attributes that must be copied from a step's context to the runner's."""
+    return {name: value for name in _TOOL_NOTES if (value := getattr(context, name, None))}
+
+
+def agent_of_tool(tool: FunctionTool) -> Agent[Any] | None:
+    """Return the agent of a tool that ``Agent.as_tool`` has made."""
+    return cast("Agent[Any] | None", tool._agent_instance)
+
+
+def target_of(handoff: Handoff[Any, Any]) -> Agent[Any] | None:
+    """Return the agent that was passed to ``handoff()``. A hand-built Handoff chooses its agent when it is invoked."""
+    return None if handoff._agent_ref is None else cast("Agent[Any] | None", handoff._agent_ref())
+
+
+def set_target(handoff: Handoff[Any, Any], agent: Agent[Any]) -> None:
+    handoff._agent_ref = weakref.ref(agent)

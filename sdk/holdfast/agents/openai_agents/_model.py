@@ -1,0 +1,173 @@
+"""A model whose requests are steps. The runner gets whole answers; their text goes to the invocation's stream."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any, cast
+
+from agents import AgentsException, Model, ModelProvider, ModelResponse, ModelSettings, Usage
+from agents.items import TResponseStreamEvent
+from openai.types import responses
+from pydantic_core import to_jsonable_python
+
+from holdfast import TerminalError, UsageError
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._steps import emit_text, report_usage
+from holdfast.agents._values import decode, encode
+from holdfast.agents.openai_agents._internals import ModelProxy
+from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
+
+TRANSIENT_CODES = (None, "server_error", "rate_limit_exceeded", "vector_store_timeout")
+"""The codes of errors in a response's stream after which the request is repeated."""
+
+_PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+_USAGE_FIELDS = ("input_tokens", "input_tokens_details", "output_tokens", "output_tokens_details", "total_tokens")
+
+
+def settings_problem(settings: ModelSettings | None) -> str:
+    """Describe the model settings that a step can't honour. Return "" if there are none."""
+    for name in ("retry", "timeout"):
+        if getattr(settings, name, None) is not None:
+            return f"sets ModelSettings.{name}, but the step of a model call has its own: pass model_{name} to durable"
+    return ""
+
+
+class StepProvider(ModelProvider):
+    """Provides the models that are given by name."""
+
+    def __init__(self, provider: ModelProvider, run: AgentRun) -> None:
+        self._provider = provider
+        self._run = run
+
+    def get_model(self, model_name: str | None) -> Model:
+        return StepModel(self._provider.get_model(model_name), self._run)
+
+
+class StepModel(ModelProxy):
+    """Runs each request to a model as a step, which records the response as JSON of the Responses API."""
+
+    def __init__(self, model: Model, run: AgentRun) -> None:
+        super().__init__(model)
+        self._run = run
+
+    def get_default_model_settings(self) -> ModelSettings | None:
+        return self._model.get_default_model_settings()
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        recorded = await self._step(args, kwargs)
+        response = _response(recorded)
+        counts = {name: getattr(response.usage, name) for name in _USAGE_FIELDS} if response.usage else {}
+        usage = Usage(requests=1, **{name: count for name, count in counts.items() if count is not None})
+        return ModelResponse(response.output, usage, recorded["id"], recorded["request_id"], recorded["raw_usage"])
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[TResponseStreamEvent]:
+        for event in _events(_response(await self._step(args, kwargs))):
+            yield event
+
+    async def _step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        request = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        steps, emits_text = self._run.steps, not IS_IN_TOOL.get()
+
+        async def execute() -> bytes:
+            try:
+                recorded = await (self._stream(request, emits_text) if steps.streams else self._get(request))
+            except AgentsException as error:
+                raise as_terminal(error) from error
+            usage: dict[str, Any] = recorded["usage"] or {}
+            report_usage(recorded["model"], usage.get("input_tokens"), usage.get("output_tokens"))
+            return encode(recorded)
+
+        with self._run.failures.watching():
+            if problem := settings_problem(request["model_settings"]):
+                raise UsageError(f"this run {problem}")
+            size = len(f"{request['system_instructions']}{request['input']}") if steps.counts_tokens else 0
+            return cast("dict[str, Any]", decode(await steps.model("model", execute, prompt_characters=size)))
+
+    async def _get(self, request: dict[str, Any]) -> dict[str, Any]:
+        answer = await self._model.get_response(**request)
+        name = getattr(self._model, "model", None)
+        return _record(answer.response_id, name, answer.output, answer.usage, answer.request_id, answer.raw_usage)
+
+    async def _stream(self, request: dict[str, Any], emits_text: bool) -> dict[str, Any]:
+        settings: ModelSettings = request["model_settings"]
+        if settings.include_usage is None:  # Without it, most providers report no tokens for a streamed answer.
+            request = request | {"model_settings": replace(settings, include_usage=True)}
+        items: list[Any] = []
+        whole: Any = None
+        async with aclosing(cast("AsyncGenerator[Any]", self._model.stream_response(**request))) as events:
+            async for event in events:
+                if event.type == "response.output_text.delta" and emits_text:
+                    await emit_text(event.delta)
+                elif event.type == "response.output_item.done":
+                    items.append(event.item)
+                elif event.type == "response.completed":
+                    whole = event.response
+                elif event.type in ("response.failed", "response.incomplete", "error", "response.error"):
+                    raise _failure(event)
+        if whole is None:
+            raise ConnectionError("the model's stream ended before its response was complete")
+        raw_usage = _json(whole.usage) if settings.preserve_raw_usage else None
+        request_id = getattr(whole, "_request_id", None)  # Despite its name, it is documented by the openai package.
+        return _record(whole.id, whole.model, whole.output or items, whole.usage, request_id, raw_usage)
+
+
+def _record(
+    response_id: str | None, model: object, output: list[Any], usage: Any, request_id: str | None, raw_usage: Any
+) -> dict[str, Any]:
+    """Return the result of a model's step. A whole response would repeat the instructions and the tools' schemas."""
+    return {
+        "id": None if response_id == "__fake_id__" else response_id,  # Chat Completions has no id to continue from.
+        "model": model if isinstance(model, str) else None,
+        "output": [_json(item) for item in output],
+        "usage": usage and {name: _json(getattr(usage, name, None)) for name in _USAGE_FIELDS},
+        "request_id": request_id,
+        "raw_usage": raw_usage,
+    }
+
+
+def _json(value: Any) -> Any:
+    if hasattr(value, "model_dump"):
+        return value.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
+    return to_jsonable_python(value)
+
+
+def _response(recorded: dict[str, Any]) -> responses.Response:
+    """Rebuild a response as the openai package does: without validation, so that unknown fields are accepted."""
+    fields = {name: recorded[name] for name in ("model", "output", "usage")}
+    return responses.Response.model_construct(
+        id=recorded["id"] or "__fake_id__", object="response", status="completed", **fields
+    )
+
+
+def _events(response: responses.Response) -> Iterator[TResponseStreamEvent]:
+    """Yield the events of a streamed response, in which each text is a single delta."""
+    numbers = itertools.count()
+
+    def event(kind: Any, name: str, **fields: Any) -> Any:
+        return kind.model_construct(type=f"response.{name}", sequence_number=next(numbers)).model_copy(update=fields)
+
+    yield event(responses.ResponseCreatedEvent, "created", response=response.model_copy(update={"output": []}))
+    for index, item in enumerate(response.output):
+        yield event(responses.ResponseOutputItemAddedEvent, "output_item.added", item=item, output_index=index)
+        for position, part in enumerate(item.content if item.type == "message" else ()):
+            if part.type == "output_text":
+                place = {"item_id": item.id, "output_index": index, "content_index": position}
+                yield event(
+                    responses.ResponseTextDeltaEvent, "output_text.delta", delta=part.text, logprobs=[], **place
+                )
+        yield event(responses.ResponseOutputItemDoneEvent, "output_item.done", item=item, output_index=index)
+    yield event(responses.ResponseCompletedEvent, "completed", response=response)
+
+
+def _failure(event: Any) -> Exception:
+    """Return the exception for an event that ends a response without an answer."""
+    if event.type == "response.incomplete":
+        reason = getattr(event.response.incomplete_details, "reason", "no reason given")
+        return TerminalError(f"the model's response is incomplete: {reason}", code=FRAMEWORK_ERROR_CODE)
+    error = event.response.error if event.type == "response.failed" else event
+    code = getattr(error, "code", None)
+    message = f"the model's response failed: {getattr(error, 'message', 'no reason given')} ({code})"
+    return RuntimeError(message) if code in TRANSIENT_CODES else TerminalError(message, code=FRAMEWORK_ERROR_CODE)

@@ -1,0 +1,69 @@
+"""The state of one durable run in a handler, and the steps that run the user's functions with its context."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any, TypeVar
+
+from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
+
+from holdfast import InvalidValue, TerminalError
+from holdfast.agents._changes import Shared
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._failures import FailureLatch
+from holdfast.agents._steps import AgentSteps, Call
+from holdfast.agents._values import decode, encode
+
+Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
+
+IS_IN_TOOL: ContextVar[bool] = ContextVar("holdfast_is_in_agent_tool", default=False)
+"""Whether the running agent is another agent's tool. Its text is then a tool's result, and is not emitted."""
+
+
+class AgentRun:
+    """What all agents of one run share."""
+
+    def __init__(self, steps: AgentSteps, default_provider: ModelProvider) -> None:
+        self.steps = steps
+        self.default_provider = default_provider
+        """The provider of models that are given by name, if there is no ``run_config``."""
+        self.failures = FailureLatch()
+        self._contexts: dict[int, Shared[Any]] = {}
+
+    async def call(
+        self,
+        name: str,
+        wrapper: Wrapper,
+        function: Callable[[Wrapper], Awaitable[Any]],
+        start_step: Callable[[Call], Awaitable[bytes]],
+    ) -> Any:
+        """Call a function in the step that ``start_step`` starts, and preserve what it changes in the run context."""
+        shared = self._contexts.setdefault(id(wrapper.context), Shared(wrapper.context, "context", (AgentBase,)))
+
+        async def execute() -> bytes:
+            draft, own = shared.draft(), copy.copy(wrapper)
+            own.context = draft.value
+            try:
+                result = await function(own)
+            except AgentsException as error:
+                raise as_terminal(error) from error
+            try:
+                return encode([result, draft.changes()])
+            except InvalidValue as error:
+                raise TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
+
+        with self.failures.watching():
+            result, changes = decode(await start_step(execute))
+        shared.apply(changes, name)
+        return result
+
+
+async def call_function(function: Callable[..., Any], *arguments: Any) -> Any:
+    """In a step: call a user's function. A plain one runs in a thread, because it may block."""
+    is_async = iscoroutinefunction(function)
+    result = function(*arguments) if is_async else await asyncio.to_thread(function, *arguments)
+    return await result if isawaitable(result) else result

@@ -1,0 +1,63 @@
+"""Uses a session, which stores a conversation's items outside of Holdfast, only in steps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from inspect import signature
+from typing import Any, cast
+
+from agents import OpenAIConversationsSession, RunContextWrapper, Session
+
+from holdfast import UsageError, last_progress, record_progress
+from holdfast.agents.openai_agents._run import AgentRun
+
+Wrapper = RunContextWrapper[Any] | None
+
+
+class StepSession:
+    """Implements the SDK's protocol ``Session`` with steps."""
+
+    def __init__(self, session: Session, run: AgentRun) -> None:
+        if isinstance(session, OpenAIConversationsSession):
+            raise UsageError(
+                "a durable agent can't use an OpenAIConversationsSession: pass its conversation_id instead"
+            )
+        if hasattr(session, "run_compaction"):
+            raise UsageError("a durable agent can't use a session that compacts itself: pass the underlying session")
+        self._session = session
+        self._run = run
+        self.session_id = session.session_id
+        self.session_settings = getattr(session, "session_settings", None)
+
+    async def get_items(self, limit: int | None = None, *, wrapper: Wrapper = None) -> list[Any]:
+        async def execute(own: Wrapper) -> Any:
+            return await self._call("get_items", own, **({} if limit is None else {"limit": limit}))
+
+        return cast("list[Any]", await self._step("read session", wrapper, execute))
+
+    async def add_items(self, items: list[Any], *, wrapper: Wrapper = None) -> None:
+        async def execute(own: Wrapper) -> None:
+            if last_progress(bool) and await self._call("get_items", own, limit=len(items)) == items:
+                return  # An earlier execution has added the items, but its result was not recorded.
+            await record_progress(True)
+            await self._call("add_items", own, items)
+
+        await self._step("add to session", wrapper, execute)
+
+    async def pop_item(self, *, wrapper: Wrapper = None) -> Any:
+        return await self._step("pop from session", wrapper, lambda own: self._call("pop_item", own))
+
+    async def clear_session(self, *, wrapper: Wrapper = None) -> None:
+        await self._step("clear session", wrapper, lambda own: self._call("clear_session", own))
+
+    async def _step(self, name: str, wrapper: Wrapper, execute: Callable[[Wrapper], Awaitable[Any]]) -> Any:
+        run = self._run
+        return await run.call(
+            name, wrapper or RunContextWrapper(None), execute, lambda call: run.steps.other(name, call)
+        )
+
+    async def _call(self, name: str, wrapper: Wrapper, *args: Any, **kwargs: Any) -> Any:
+        method = getattr(self._session, name)
+        if "wrapper" in signature(method).parameters:
+            kwargs["wrapper"] = wrapper
+        return await method(*args, **kwargs)

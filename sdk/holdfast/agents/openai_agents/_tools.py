@@ -1,0 +1,139 @@
+"""Copies of an agent's tools and guardrails whose functions run as steps."""
+
+from __future__ import annotations
+
+import copy
+import json
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import agents
+from agents import FunctionTool, Tool
+from agents.tool_context import ToolContext
+
+from holdfast import RetryableError, TerminalError, UsageError
+from holdfast.agents._options import tool_options
+from holdfast.agents.openai_agents import _internals as private
+from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun, call_function
+
+Guardrail = TypeVar("Guardrail")
+
+HOSTED_TOOLS = (
+    agents.WebSearchTool,
+    agents.FileSearchTool,
+    agents.CodeInterpreterTool,
+    agents.ImageGenerationTool,
+    agents.HostedMCPTool,
+    agents.ToolSearchTool,
+    agents.ProgrammaticToolCallingTool,
+)
+"""The tools that the provider runs, as part of a model call."""
+
+
+def is_hosted(tool: Tool) -> bool:
+    return isinstance(tool, HOSTED_TOOLS) or (isinstance(tool, agents.ShellTool) and tool.executor is None)
+
+
+def is_supported(tool: Tool) -> bool:
+    """Return whether a tool can be made durable. The others act on a local machine, whose state a replay would lack."""
+    return isinstance(tool, FunctionTool | agents.CustomTool) or is_hosted(tool)
+
+
+def step_tool(tool: Tool, run: AgentRun) -> Tool:
+    """Return a copy of a supported tool whose calls are steps."""
+    if isinstance(tool, agents.CustomTool):
+        return _custom_tool(tool, run)
+    if not isinstance(tool, FunctionTool):
+        return tool
+    if private.agent_of_tool(tool) is not None:
+        twin = private.with_invoker(tool, partial(_invoke_agent, tool, run))
+    else:
+        twin = private.with_invoker(tool, partial(_invoke_function, tool, run))
+        twin.timeout_seconds = None  # It applies to each execution in the step, not to the wait for its retries.
+    twin.tool_input_guardrails = [_tool_guardrail(each, run) for each in tool.tool_input_guardrails or ()]
+    twin.tool_output_guardrails = [_tool_guardrail(each, run) for each in tool.tool_output_guardrails or ()]
+    return twin
+
+
+def step_guardrail(guardrail: Guardrail, run: AgentRun) -> Guardrail:
+    """Return a copy of an input or output guardrail that is a step. It has a model's options, as most call one."""
+    original = cast("agents.InputGuardrail[Any]", guardrail)
+    name = original.get_name()
+
+    async def check(wrapper: Any, agent: Any, value: Any) -> Any:
+        async def execute(own: Any) -> Any:
+            return await call_function(original.guardrail_function, own, original_of(agent), value)
+
+        return await run.call(name, wrapper, execute, partial(run.steps.model, name))
+
+    return cast("Guardrail", replace(original, guardrail_function=check, name=name))
+
+
+def original_of(twin: Any) -> Any:
+    """Return the user's agent or configuration for the adapter's copy. A step can't run with the copy."""
+    return getattr(twin, "holdfast_original", twin)
+
+
+def json_arguments(arguments: str | None) -> Any:
+    """Return the arguments of a tool call as a JSON value, or as they are if the model has sent invalid JSON."""
+    try:
+        return json.loads(arguments or "{}", parse_constant=str)
+    except (ValueError, RecursionError):
+        return arguments
+
+
+async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
+    has_policy = tool_options(run.steps.options, tool.name).get("retry") is not None
+
+    def is_raised(error: Exception) -> bool:
+        """The SDK passes a tool's errors to the model. Holdfast's own errors and retry policies take precedence."""
+        is_transient = has_policy and not isinstance(error, agents.ModelBehaviorError)
+        return is_transient or isinstance(error, TerminalError | RetryableError | UsageError | agents.ToolTimeoutError)
+
+    async def execute(own: ToolContext[Any]) -> Any:
+        own.agent, own.run_config = original_of(own.agent), original_of(own.run_config)
+        return [await private.invoke_tool(tool, own, arguments, is_raised), private.tool_notes(own)]
+
+    start = partial(run.steps.tool, tool.name, context.tool_call_id, json_arguments(arguments))
+    with run.failures.watching(TerminalError):  # The runner would replace it with an error of its own.
+        result, notes = await run.call(tool.name, context, execute, start)
+    vars(context).update(notes)
+    return result
+
+
+async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
+    """Invoke an agent that is used as a tool. It runs in the handler, with steps of its own."""
+    token = IS_IN_TOOL.set(True)
+    try:
+        async with run.steps.tool_items(tool.name, context.tool_call_id, json_arguments(arguments)):
+            result = await tool.on_invoke_tool(context, arguments)
+            run.failures.check()
+            return result
+    finally:
+        IS_IN_TOOL.reset(token)
+
+
+def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
+    async def invoke(context: ToolContext[Any], text: str) -> Any:
+        start = partial(run.steps.tool, tool.name, context.tool_call_id, text)
+        with run.failures.watching(TerminalError):
+            return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
+
+    twin = copy.copy(tool)
+    twin.on_invoke_tool = invoke
+    return twin
+
+
+def _tool_guardrail(guardrail: Any, run: AgentRun) -> Any:
+    name = guardrail.get_name()
+
+    async def check(data: Any) -> Any:
+        async def execute(own: Any) -> Any:
+            given = replace(data, context=own, agent=original_of(data.agent))
+            return await call_function(guardrail.guardrail_function, given)
+
+        with run.failures.watching(TerminalError):
+            return await run.call(name, data.context, execute, partial(run.steps.other, name))
+
+    return replace(guardrail, guardrail_function=check, name=name)

@@ -102,6 +102,19 @@ def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, st
     cluster.wait_until_ready([number])
 
 
+def holdfast(*arguments: str) -> str:
+    return subprocess.run([SCRIPT, *arguments], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+
+
+def kill_by_filter(cluster: Cluster, number: int) -> None:
+    """Run a bulk command through a node of a mixed cluster, which has no jobs."""
+    client = Client(cluster.http, time.monotonic() + SECONDS_MAX / 2, attempt_seconds=60)
+    for key in range(KEYS):
+        client.request("POST", "/newshort/greet/send?delay=1h", "Ada", idempotency_key=f"killed-{number}-{key}")
+    selection = ("--handler", "greet", "--status", "scheduled", "--yes", "--address", cluster.grpc[number])
+    assert holdfast("invocations", "kill", *selection) == f"killed {KEYS} invocations\n"
+
+
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
     query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
     command = [SCRIPT, "sql", "--json", "--address", cluster.grpc[0], query]
@@ -164,10 +177,14 @@ def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path:
         stack.callback(load.abort)
         load.park()
         restart_from_a_snapshot(cluster, 0, {})
+        kill_by_filter(cluster, 0)
         upgrade(cluster, 1)
         restart_from_a_snapshot(cluster, 2, previous)
+        kill_by_filter(cluster, 2)
         upgrade(cluster, 2)
         load.finish()
+        audited = ("audit", "--operation", "KillInvocation", "--address", cluster.grpc[1])
+        eventually(lambda: "node-1" in holdfast(*audited), "the upgraded node has stored the records that waited")
         check_replicas(cluster)
 
 

@@ -298,7 +298,7 @@ def _limits(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
     for sub, row in part.view.scan(t.LIMITS, b"", _sub(start)):
-        if row.used or row.waiting:
+        if row.used or row.waiting or row.paused_until_ms:
             yield (b"", sub), (sub, row)
 
 

@@ -211,6 +211,11 @@ def open_dialog(within: Any, label: str, **fields: str | bool) -> Any:
     return dialog
 
 
+def wait_until_closed(page: Any) -> None:
+    """Wait until a dialog has closed after its request succeeded. Its toast is too short-lived to wait for."""
+    page.locator("dialog").wait_for(state="detached")
+
+
 def confirm(dialog: Any, label: str) -> None:
     """Ask for a dialog's preview, and submit it."""
     press(dialog, "Preview")

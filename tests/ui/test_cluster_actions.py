@@ -11,7 +11,7 @@ import pytest
 
 from examples.demo.processes import Process
 from holdfast import outbox
-from tests.ui.conftest import open_dialog, open_page, press, wait_for_text
+from tests.ui.conftest import open_dialog, open_page, press, wait_for_text, wait_until_closed
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,8 @@ def test_the_cluster_is_paused_and_resumed(node, page):
         press(open_dialog(page, "Pause…"), "Pause")
         wait_for_text(page, "The cluster is paused")
         press(open_dialog(page, "Resume…"), "Resume")
-        wait_for_text(page, "Resumed 3 partitions")
+        wait_until_closed(page)
+        assert "cluster_paused" not in [each["kind"] for each in node.json("status")["troubles"]]
     finally:
         node.done("cluster", "resume")
 

@@ -29,9 +29,12 @@ def test_a_failed_step_and_a_failed_end_look_failed(node, payments, page):
     assert "so far" not in page.locator(".timeline").inner_text()
 
 
-def test_a_service_with_a_paused_invocation_has_no_tick(node, payments, page):
+def test_a_paused_invocation_marks_its_step_and_its_service(node, payments, page):
     payments.register(fixed=False)
-    wait_for_status(node, send(node, f"{payments.name}/pay", "CHF"), "paused")
+    paused = send(node, f"{payments.name}/pay", "CHF")
+    open_page(page, node, f"invocations/{paused}")
+    page.locator(".lane", has_text="convert").locator(".bar.failed").wait_for()
+    wait_for_status(node, paused, "paused")
     for path, selector in ("services", f"li[data-key={payments.name}]"), (f"services/{payments.name}", ".head"):
         open_page(page, node, path)
         wait_for_text(page.locator(selector), "1 paused")
@@ -49,13 +52,9 @@ def test_an_expired_stream_is_named_as_such(node, page):
 
 
 def test_a_failing_backup_appears_on_home(page, tmp_path):
-    store = tmp_path / "store"
-    node = start_node(tmp_path, "--set", f"backup.url=file://{store}", "--set", "node.partitions=1")
+    (tmp_path / "file").touch()
+    node = start_node(tmp_path, "--set", f"backup.url=file://{tmp_path}/file/store", "--set", "node.partitions=1")
     try:
-        node.done("backup", "now")
-        store.rename(tmp_path / "moved")
-        store.touch()
-        node.done("limits", "set", "model", "--at-once", "1")
         open_page(page, node)
         page.locator(".todo li", has_text="The backup is failing").get_by_role("link", name="Backup").click()
         page.locator(".note.bad", has_text="The backup is failing").wait_for()

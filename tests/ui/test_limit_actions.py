@@ -7,7 +7,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_status, wait_for_text
+from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_status, wait_for_text, wait_until_closed
 from tests.ui.hostile import HOSTILE, hostile
 from tests.waiting import eventually
 
@@ -74,3 +74,35 @@ def test_an_edit_keeps_the_other_fields_and_never_overwrites_a_concurrent_change
     confirm(dialog, "Save")
     wait_for_text(dialog, "it was changed meanwhile")
     node.done("limits", "reset", name)
+
+
+def test_a_rule_is_added_and_reset_by_keyboard_alone(node, page):
+    def tab_to(control):
+        control.wait_for()
+        for _ in range(200):
+            if control.evaluate("control => control === document.activeElement"):
+                return
+            page.keyboard.press("Tab")
+        pytest.fail("the Tab key does not reach the control")
+
+    name = hostile("typed")
+    open_page(page, node, "limits")
+    opener = page.get_by_role("button", name="Add a rule…")
+    tab_to(opener)
+    page.keyboard.press("Enter")
+    page.keyboard.insert_text(name)
+    page.keyboard.press("Tab")
+    page.keyboard.type("7\n")
+    page.get_by_role("button", name="Save").wait_for()
+    page.keyboard.press("Enter")
+    wait_until_closed(page)
+    assert rules_of(node)[name]["at_once"] == 7
+    assert opener.evaluate("button => button === document.activeElement")
+
+    tab_to(page.locator("tr", has_text=name).get_by_role("button", name="Reset…"))
+    page.keyboard.press("Enter")
+    wait_for_text(page.locator("dialog"), "No limit with this name is in use")
+    tab_to(page.locator("dialog").get_by_role("button", name="Reset"))
+    page.keyboard.press("Enter")
+    wait_until_closed(page)
+    assert name not in rules_of(node)

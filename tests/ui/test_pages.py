@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
-from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text
+from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text, wait_until_closed
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
@@ -160,7 +160,8 @@ def test_state_is_edited_after_a_preview_of_the_difference(shop: RealNode, page:
     page.locator(".diff").get_by_text("999").wait_for()
     page.get_by_role("button", name="Change 2 values…").click()
     page.get_by_role("button", name="Change 2 values", exact=True).click()
-    page.get_by_text("Changed", exact=True).wait_for()
+    wait_until_closed(page)
+    page.reload()
     assert json.loads(shop.done("call", "stock/spoon/left")) == 5
     box.fill('{"left": 6}')
     send(shop, "stock/spoon/reserve", 1)

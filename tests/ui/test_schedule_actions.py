@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text
+from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text, wait_until_closed
 from tests.ui.hostile import hostile
 from tests.waiting import eventually
 
@@ -36,7 +36,7 @@ def test_a_schedule_is_created_edited_run_backfilled_paused_and_deleted(node, pa
     created = definition()
     assert created["input"] == NEGATIVE
     confirm(open_dialog(page, "Edit…", cron="0 8 1 1 *"), "Save")
-    wait_for_text(page, "Saved the schedule")
+    wait_until_closed(page)
     assert definition() == created | {"cron": "0 8 1 1 *"}
 
     press(page, "Run now")

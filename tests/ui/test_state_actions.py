@@ -8,7 +8,16 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_status, wait_for_text
+from tests.ui.conftest import (
+    confirm,
+    open_dialog,
+    open_page,
+    press,
+    send,
+    wait_for_status,
+    wait_for_text,
+    wait_until_closed,
+)
 from tests.ui.hostile import HOSTILE_NAMES, hostile
 
 pytestmark = pytest.mark.slow
@@ -51,7 +60,7 @@ def test_an_edit_preserves_the_expiry_and_state_is_set_and_cleared(node, page):
     wait_for_text(dialog, "has changed since it was read")
     page.reload()
     press(open_dialog(page, "Clear all…"), "Clear")
-    wait_for_text(page, "Cleared")
+    wait_until_closed(page)
     assert not entries_of(node, key)
 
 

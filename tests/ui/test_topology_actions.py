@@ -9,11 +9,12 @@ import pytest
 
 from examples.demo.cluster import serving
 from tests.cluster.real_node import RealNode
-from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text
+from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text, wait_until_closed
 from tests.waiting import eventually
 
 
 @pytest.mark.slow(40)
+@pytest.mark.long
 def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported(page, tmp_path):
     with serving("tests.ui.shop", tmp_path, settings=("node.partitions=1", "log.public_logs=0")) as (cluster, _):
         node = RealNode(tmp_path, cluster.nodes[0], *range(cluster.ports[0], cluster.ports[0] + 3))
@@ -53,7 +54,8 @@ def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported
 
         cluster.nodes[2].kill()
         press(open_dialog(node_row("node-3"), "Remove…", force=True), "Remove")
-        wait_for_text(page, "node-3 is removed")
+        wait_until_closed(page)
+        eventually(lambda: "active" not in [each["state"] for each in status()["nodes"][2:]], "node-3 is removed")
 
         host = cluster.names.index(eventually(lambda: status()["partitions"][0]["leader"], "a leader"))
         other = RealNode(tmp_path, cluster.nodes[1 - host], admin=cluster.ports[1 - host] + 2)

@@ -28,6 +28,7 @@ const MANUAL = ["manual", "Manual", "manual"];
 // The page of the manual that explains each page.
 const TOPICS = {
 	invocations: "invocations",
+	jobs: "invocations",
 	services: "programming-model",
 	deployments: "versions",
 	objects: "objects",
@@ -36,6 +37,7 @@ const TOPICS = {
 	sources: "kafka",
 	cluster: "operations",
 	backup: "backup",
+	audit: "security",
 	sql: "sql"
 };
 // The modules that show one item of a list, as in invocations/ID.

@@ -55,7 +55,7 @@ function flush() {
 			const [id, deadline] = [api.randomKey(), Date.now() + FLUSH_MS_MAX];
 			let answer;
 			do answer = await api.flushBackup(id);
-			while (!answer.complete && !answer.status.problem && Date.now() < deadline);
+			while (!answer.complete && Date.now() < deadline);
 			return answer;
 		},
 		result: ({ complete, status }) =>

@@ -41,12 +41,12 @@ export default function deployments({ load }) {
 				),
 				incomplete(unfinished),
 				!all.length && empty("No deployment is registered", "Start a process with handlers and register its address, or start a worker."),
-				endpoints.length > 0 && part("Endpoints", h("ul.deployments", endpoints.map(endpoint))),
+				endpoints.length > 0 && part("Endpoints", h("ul.cards", endpoints.map(endpoint))),
 				versions.length > 0 &&
 					part(
 						"Workers",
 						workers.silent_nodes.length > 0 && warning(`Workers may be missing, because these nodes did not respond: ${workers.silent_nodes.join(", ")}`),
-						h("ul.deployments.wide", versions.map(one => version(one, versionOf(one))))
+						h("ul.cards.wide", versions.map(one => version(one, versionOf(one))))
 					)
 			];
 		}

@@ -67,9 +67,9 @@ export default function limits({ load }) {
 				number(one.running),
 				one.waiting ? link(toQueue(one.name), {}, number(one.waiting)) : quiet("0"),
 				one.next_since && ago(one.next_since),
-				edit("Override…", one.name)
+				edit("Set…", one.name)
 			];
-			const declaredRow = one => [one.name, h("b", one.name), concurrency(one, "unlimited"), rateText(one), edit("Override…", one.name.replace(/\{[^/]*/g, "*"))];
+			const declaredRow = one => [one.name, h("b", one.name), concurrency(one, "unlimited"), rateText(one), edit("Set…", one.name.replace(/\{[^/]*/g, "*"))];
 			return [
 				head("Limits", h("span.grow"), button("Add a rule…", () => editRule(), { class: "primary" })),
 				incomplete({ missing }),

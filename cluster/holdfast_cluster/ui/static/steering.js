@@ -137,7 +137,7 @@ function progressOf(ids, rows, deployments) {
 		previewList([
 			...groups.map(([first, ...others]) => [
 				[state(stateOf(first)), first.pinned_deployment_id && h("span.quiet", ` on ${addressOf(first.pinned_deployment_id)}`)],
-				others.length ? number(others.length + 1) : toInvocation(first.id, `…${first.id.slice(-8)}`)
+				others.length ? number(others.length + 1) : toInvocation(first.id, "View")
 			]),
 			rows.length < ids.length && [rows.missing ? "unknown, without a leader" : "no longer retained", number(ids.length - rows.length)]
 		]),

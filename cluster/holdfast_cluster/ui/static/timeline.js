@@ -57,6 +57,8 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			];
 		const result = done.get(entry.completion_id);
 		const callee = kind === "Call" ? ids.get(entry.completion_id - 1) : kind === "OneWayCall" ? ids.get(entry.completion_id) : null;
+		// A step whose last attempt failed has no result in the journal until its retries are used up.
+		const awaitsRetry = kind === "Run" && !result && !entry.completed && ["paused", "backing-off"].includes(row.status) && entry.name === row.last_failure_related_command_name;
 		const of = known?.get(callee),
 			called = kind.includes("Call") ? (of?.target ?? entry.detail.split(" ")[0]) : null;
 		const lane = {
@@ -73,7 +75,7 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
-			failed: entry.failed || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
+			failed: entry.failed || awaitsRetry || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
 			progress: entry.progress,
 			facts: entry.progress ?? factsOf(result?.details ?? {}),

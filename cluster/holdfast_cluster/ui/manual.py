@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _PACKAGED = Path(__file__).parent / "manual_pages"
 DIRECTORY = _PACKAGED if _PACKAGED.is_dir() else Path(__file__).parents[3] / "docs"
-"""The folder of the pages: in a wheel the copy that cluster/hatch_build.py has made, and otherwise the repository's."""
+"""The folder of the pages: in a wheel the copy that cluster/manual_hook.py has made, and otherwise the repository's."""
 CONTENTS = "contents"
 """The name of the generated page that lists all others."""
 _HEADERS = JSON_TYPE + b"x-content-type-options: nosniff\r\ncache-control: no-cache\r\n"

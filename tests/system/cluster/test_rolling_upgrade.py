@@ -112,7 +112,11 @@ def kill_by_filter(cluster: Cluster, number: int) -> None:
     for key in range(KEYS):
         client.request("POST", "/newshort/greet/send?delay=1h", "Ada", idempotency_key=f"killed-{number}-{key}")
     selection = ("--handler", "greet", "--status", "scheduled", "--yes", "--address", cluster.grpc[number])
-    assert holdfast("invocations", "kill", *selection) == f"killed {KEYS} invocations\n"
+    assert len(holdfast("invocations", "kill", *selection, "--dry-run").split()) == KEYS
+    # After a change of leader, a kill that is sent again is reported as an error.
+    command = [SCRIPT, "invocations", "kill", *selection]
+    eventually(lambda: subprocess.run(command, check=False, timeout=120).returncode == 0, "the command succeeds")
+    assert holdfast("invocations", "kill", *selection, "--dry-run") == ""
 
 
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:

@@ -183,7 +183,7 @@ def check_completed(job: admin_pb2.Job) -> None:
 def items_of(node: Connection, job_id: str, result: str | None = None) -> Iterator[admin_pb2.JobItem]:
     from holdfast_proto import admin_pb2 as pb
 
-    wanted = None if result is None else pb.JobItem.Result.Value(result.upper())
+    wanted = pb.JobItem.RESULT_UNSPECIFIED if result is None else pb.JobItem.Result.Value(result.upper())
     request = pb.ListJobItemsRequest(id=job_id, result=wanted, page_size=ITEMS_PER_PAGE)
     while True:
         page = node.rpc(node.admin.ListJobItems, request)

@@ -124,6 +124,12 @@ async def offer(ctx: ObjectContext, code: str) -> None:
     ctx.set("code", code, ttl="1d")
 
 
+@stock.handler
+async def note(ctx: ObjectContext, texts: list[str]) -> None:
+    for text in texts:
+        ctx.state_list("notes", str).append(text)
+
+
 @stock.shared
 async def left(ctx: SharedContext) -> int:
     return await ctx.get("left", int, 1_000)

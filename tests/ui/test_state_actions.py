@@ -78,3 +78,19 @@ def test_a_key_with_only_a_list_is_found_shown_and_cleared(node, page):
     wait_for_text(dialog, "0 values and 1 list")
     press(dialog, "Clear")
     page.locator("tr", has_text=name).wait_for(state="detached")
+
+
+def test_the_items_of_a_list_are_paged_through_and_cleared(node, page):
+    key, notes = hostile("shelf"), [f"note {number}" for number in range(45)] + [HOSTILE_NAMES[0]]
+    wait_for_status(node, send(node, f"stock/{key}/note", notes), "completed")
+    open_page(page, node, f"objects/stock/{quote(key, safe='')}")
+    press(page, "Show")
+    items = page.get_by_label("Items of notes")
+    for button, last in (None, notes[19]), ("Later", notes[39]), ("Newest", notes[-1]), ("Earlier", notes[25]):
+        if button:
+            press(items, button)
+        wait_for_text(items.locator("tbody tr").last, last)
+    dialog = open_dialog(page, "Clear…")
+    wait_for_text(dialog, "46 items")
+    press(dialog, "Clear")
+    items.wait_for(state="detached")

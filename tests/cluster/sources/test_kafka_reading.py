@@ -293,6 +293,7 @@ async def test_transaction_markers_are_not_lag(brokers, cluster):
             producer.commit_transaction(20)
         await cluster.has(["a", "b"])
         await until(lambda: broker.committed()[0] == 4 and metric(reader, m.SOURCE_LAG) == [0])
+        await until(lambda: reader.progress()[0].lag() == 0)
     assert [record.offset for record in cluster.records] == [0, 2]
 
 

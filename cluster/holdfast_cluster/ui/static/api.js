@@ -126,6 +126,9 @@ export async function state(name, key) {
 	}
 	return found;
 }
+/** Resolves to a page of a list's items from `position` on, and the positions `first` and `end` of the whole list. */
+export const listItems = (name, key, list, position, page_size) => rest("GET", `services/${part(name)}/state/list?${parameters({ key, name: list, position, page_size })}`);
+export const clearList = (name, object_key, list) => rest("PATCH", `services/${part(name)}/state`, { object_key, clear_lists: [list] });
 export const clearState = (name, object_key, version) => rest("POST", `services/${part(name)}/state`, { object_key, new_state: {}, version });
 /** The node refuses the edit if the state has changed since `version`. */
 export const editState = (name, object_key, set, clear, version) => rest("PATCH", `services/${part(name)}/state`, { object_key, set, clear, version });

@@ -3,10 +3,11 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, empty, filters, grid, head, hiddenPayloads, icon, link, may, part, quiet, richText, seesPayloads, toInvocation, toObject, until, url } from "./parts.js";
-import { changeValues, clearAll, editText } from "./state-actions.js";
+import { ago, empty, filters, grid, head, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, toInvocation, toObject, until, url } from "./parts.js";
+import { changeValues, clearAll, clearList, editText } from "./state-actions.js";
 
 const SHOWN = 200;
+const ITEMS_SHOWN = 20;
 
 export default function objects(page) {
 	const [service, ...rest] = page.parts;
@@ -79,6 +80,7 @@ function one(service, stored, { draw, load }) {
 	let text = null,
 		base,
 		seen; // The edited text, and the state and its version when editing started.
+	let shownList = null; // The name of the list whose items are shown, and the position of the first.
 	const same = (a, b) => JSON.stringify(a) === JSON.stringify(b);
 
 	return {
@@ -102,9 +104,11 @@ function one(service, stored, { draw, load }) {
 					readOnly.push(entry);
 				}
 			}
-			return { now, readOnly, entries, hasMore, version, lock, lists, queue };
+			const shown = shownList;
+			const items = lists.some(row => row.key === shown?.name) && { ...shown, ...(await api.listItems(service, stored, shown.name, shown.position, ITEMS_SHOWN)) };
+			return { now, readOnly, entries, hasMore, version, lock, lists, items, queue };
 		},
-		view({ now, readOnly, entries, hasMore, version, lock, lists, queue }) {
+		view({ now, readOnly, entries, hasMore, version, lock, lists, items, queue }) {
 			const object = { service, stored, title: `${service}/${key}`, entries, hasMore, version, lock, lists };
 			const expiring = entries.filter(entry => entry.expires_at);
 			let next, wrong;
@@ -157,13 +161,8 @@ function one(service, stored, { draw, load }) {
 								["Expiring values", "#Expires"],
 								expiring.map(entry => [entry.name, h("b", entry.name), until(entry.expires_at)])
 							),
-						lists.length > 0 && [
-							grid(
-								["Lists", "#Items", "#Bytes"],
-								lists.map(row => [row.key, h("b", row.key), number(row.length), number(row.size_bytes)])
-							),
-							h("p.quiet", richText("`holdfast state get` prints the items of a list, and `holdfast state clear --list` removes them."))
-						],
+						lists.length > 0 && listTable(object),
+						items && itemPage(items),
 						wrong && h("p.note.bad", { role: "alert" }, icon("warning"), wrong),
 						moved && h("p.note", icon("warning"), "A handler has changed the state since you started editing. Discard your changes and start again."),
 						names.length > 0 &&
@@ -205,6 +204,35 @@ function one(service, stored, { draw, load }) {
 			];
 		}
 	};
+
+	function showItems(name, position) {
+		shownList = { name, position };
+		load();
+	}
+
+	function listTable(object) {
+		const actions = row => [h("button", { onclick: () => showItems(row.key) }, "Show"), " ", actionButton("administer", "Clear…", () => clearList(object, row).then(load))];
+		return grid(
+			["Lists", "#Items", "#Bytes", "#"],
+			object.lists.map(row => [row.key, h("b", row.key), number(row.length), number(row.size_bytes), actions(row)])
+		);
+	}
+
+	function itemPage({ name, first, end, position = first, items }) {
+		const turn = (label, to) => h("button", { key: label, onclick: () => showItems(name, to) }, label);
+		return part(
+			`Items of ${name}`,
+			grid(
+				["#Position", "Item"],
+				items.map((item, n) => [null, number(position + n), h("pre", JSON.stringify(item))])
+			),
+			h(
+				"div.actions",
+				position !== first && turn("Earlier", Math.max(first, position - ITEMS_SHOWN)),
+				position + items.length < end && [turn("Later", Math.max(first, position + items.length)), turn("Newest", Math.max(first, end - ITEMS_SHOWN))]
+			)
+		);
+	}
 
 	async function save(object, next, names) {
 		const set = Object.fromEntries(names.filter(name => name in next).map(name => [name, JSON.stringify(next[name])]));

@@ -1,4 +1,4 @@
-// The dialogs that change the state of one key. Each is refused if a handler has changed the state since it was read.
+// The dialogs that change the state of one key. An edit of values is refused if they have changed since they were read.
 //
 // `object` has the service, the stored key, a title, the entries with their version, the lists, and the holder of the lock.
 import { h } from "./dom.js";
@@ -54,6 +54,18 @@ export function editText(object, entry) {
 		confirm: "Change",
 		submit: values => submit(object, ...editOf(values)),
 		result: () => toast("Changed")
+	});
+}
+
+export function clearList(object, { key: name, length }) {
+	return formDialog({
+		title: `Clear the list ${name} of ${object.title}?`,
+		explanation: "This removes all its items, also those that are appended while this dialog is open, and can't be undone.",
+		preview: async () => [previewList([[name, count(length, "item")]]), lockWarning(object)],
+		confirm: "Clear",
+		danger: true,
+		submit: () => api.clearList(object.service, object.stored, name),
+		result: () => toast("Cleared")
 	});
 }
 

@@ -24,12 +24,13 @@ from langgraph.types import Command, interrupt
 from mcp.server.mcpserver import MCPServer
 from pydantic import BaseModel
 
-from holdfast import TerminalError
+from holdfast import Limit, TerminalError
 from holdfast.adapters import current_context
 from holdfast.agents import Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.langgraph import durable
 from holdfast.agents.scripted import Hold, Reply
-from tests.agents.runs import calling, complete, turn_model
+from tests.agents.journals import journal
+from tests.agents.runs import calling, complete, started, turn_model
 
 
 @pytest.fixture
@@ -97,6 +98,23 @@ async def test_each_call_is_a_step_and_tools_run_in_parallel(build, server):
     assert (ran, len(server.requests), done.questions) == ({"Oslo": 2, "Rome": 1}, 2, [("book", "Rome")])
     assert [item.arguments["city"] for item in done.of(ToolStarted)] == ["Oslo", "Rome", "Rome"]
     assert len(done.of(ToolEnded)) == 3
+
+
+async def test_a_model_node_is_counted_against_the_token_limit_and_shown_in_the_timeline(server):
+    agent = durable(create_agent(server.chat), token_limit=Limit(name="tokens", rate="90000/m"))
+    async with started(lambda: agent.ainvoke({"messages": [("user", "go")]})) as (engine, handle, _):
+        await handle.result()
+        details = next(entry.details for entry in journal(engine, handle.id) if entry.details)
+    assert (details["model"], details["output_tokens"]) == ("scripted", "1")
+
+
+async def test_an_at_most_once_tool_is_not_repeated_after_a_crash(server):
+    booked = []
+    server.replies["go"] = [calling(("book", "Rome"))]
+    agent = durable(create_agent(server.chat, [booking(booked)]), tools={"book": {"at_most_once": True}})
+    with pytest.raises(TerminalError, match="unknown"):
+        await complete(lambda: agent.ainvoke({"messages": [("user", "go")]}), crash_rate=1.0)
+    assert booked == ["Rome"]
 
 
 async def test_a_cut_answer_is_requested_again_and_rewound(server):

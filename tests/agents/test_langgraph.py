@@ -4,6 +4,7 @@ import asyncio
 import operator
 import random
 from collections import Counter
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Annotated, TypedDict
 
@@ -194,6 +195,24 @@ async def test_a_graph_that_a_node_calls_resumes_after_interrupts_and_failures(i
     assert ran == {"a": 1, "b": 1, "flaky": 2}
 
 
+async def test_only_the_invalid_one_of_two_nested_answers_is_asked_for_again():
+    def age(state):
+        return {"log": [interrupt("age?", response_schema=int)]}
+
+    async def name(state):
+        await asyncio.sleep(0.01)
+        return {"log": [interrupt("name?")]}
+
+    inner = StateGraph(Log).add_node(age).add_node(name).add_edge(START, "age").add_edge(START, "name").compile()
+
+    async def outer(state):
+        return await inner.ainvoke(state)
+
+    answers = {"age?": ["old", 36], "name?": ["Ada"]}
+    done = await run(chain(outer), answers=lambda asked: Decision(True, value=answers[asked.arguments].pop(0)))
+    assert done.result == {"log": [36, "Ada"]}
+
+
 async def test_a_nested_graph_with_a_delta_channel_resumes_with_its_history(ran):
     class Deltas(TypedDict):
         log: Annotated[list, DeltaChannel(lambda log, writes: [*log, *(item for each in writes for item in each)])]
@@ -360,11 +379,9 @@ async def test_the_handler_can_use_its_context_between_items_and_stop_early(ran)
     agent = durable(chain(logging("a", ran), logging("b", ran), logging("c", ran)))
 
     async def body():
-        async for update in agent.astream({"log": []}):
-            await holdfast.adapters.current_context().sleep("1d")
-            if "b" in update:
-                return update
-        return None
+        async with aclosing(agent.astream({"log": []})) as updates:
+            while "b" not in await anext(updates):
+                await holdfast.adapters.current_context().sleep("1d")
 
     assert (await complete(body)).steps == ["a", "b"]
 
@@ -552,6 +569,37 @@ async def test_a_model_that_a_plain_node_calls_streams_unless_it_is_tagged():
     done = await run(chain(answer))
     assert [item.text for item in done.items] == ["one", " ", "two"]
     assert (await run(chain(answer), stream=False)).items == []
+
+
+async def test_a_nested_graph_does_not_repeat_its_nodes_after_a_crash(ran):
+    reached = asyncio.Event()
+
+    async def slow(state):
+        if not reached.is_set():
+            await holdfast.record_progress(holdfast.last_progress(bytes))  # It returns when the progress is durable.
+            reached.set()
+            await asyncio.Event().wait()
+
+    inner = chain(logging("a", ran), slow)
+
+    async def outer(state):
+        return await inner.ainvoke(state, durability="sync")
+
+    agent = durable(chain(outer))
+    async with started(lambda: agent.ainvoke({"log": []})) as (engine, handle, results):
+        await reached.wait()
+        await engine.crash()
+        await handle.result()
+    assert (results[-1], ran) == ({"log": ["a"]}, {"a": 1})
+
+
+async def test_a_replay_and_a_suspension_log_nothing(ran, caplog):
+    def ask(state):
+        return {"log": [interrupt("go?")]}
+
+    builder = StateGraph(Log).add_node("inner", chain(logging("a", ran), ask)).add_node(ask)
+    await run(builder.add_edge(START, "inner").add_edge(START, "ask").compile(), answers=[True, True])
+    assert [record.getMessage() for record in caplog.records if record.levelname in ("WARNING", "ERROR")] == []
 
 
 def noop(state):

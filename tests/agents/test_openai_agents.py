@@ -16,7 +16,7 @@ from openai import AsyncOpenAI
 from openai.types import responses
 from pydantic import BaseModel
 
-from holdfast import DefinitionError, RetryableError, RetryPolicy, TerminalError
+from holdfast import DefinitionError, Limit, RetryableError, RetryPolicy, TerminalError
 from holdfast.adapters import current_context
 from holdfast.agents import Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.openai_agents import durable
@@ -310,6 +310,18 @@ async def test_a_tools_error_goes_to_the_model_unless_holdfast_is_asked_to_handl
     except TerminalError as failure:
         outcome = failure.code
     assert outcome == result
+
+
+async def test_an_at_most_once_tool_ends_the_run_after_a_crash(server):
+    booked = []
+    server.replies["go"] = [calling(("book", "Rome"))]
+    limit = Limit(name="tokens", rate="90000/m")
+    assistant = durable(
+        server.agent(tools=[booking(booked)]), tools={"book": {"at_most_once": True}}, token_limit=limit
+    )
+    with pytest.raises(TerminalError, match="unknown"):
+        await complete(lambda: assistant.run("go"), crash_rate=1.0)
+    assert booked == ["Rome"]
 
 
 async def test_invalid_arguments_and_a_tools_own_timeout_go_to_the_model(server):

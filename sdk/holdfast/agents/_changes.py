@@ -31,6 +31,7 @@ Changes: TypeAlias = list[Any]
 
 CLASSES_MAX = 1_000
 _CONTAINERS: tuple[type, ...] = (list, dict, set, BaseModel, SimpleNamespace)
+_SEQUENCES: tuple[type, ...] = (list, tuple)
 _MERGEABLE = ("extend", "members")
 """The operations that parallel steps may apply to the same object."""
 
@@ -80,7 +81,7 @@ class Draft(Generic[T]):
         after: dict[int, Any] = {}
         is_plain = _is_plain_object(original) and not isinstance(original, opaque)
         self._before = _copy(original, opaque, before, is_plain)
-        self.value: T = _copy(original, opaque, after, is_plain)
+        self.value: T = _copy(original, opaque, after, is_plain) if before else original
         self._twins = {id(each): after[key] for key, each in before.items()}  # from `_before` to its part of `value`
 
     def changes(self) -> Changes:
@@ -189,8 +190,8 @@ def _members(value: Any) -> dict[Any, Any]:
     kind: Any = value.__class__
     if issubclass(kind, dict):
         return cast("dict[Any, Any]", value)
-    if issubclass(kind, list) or kind is tuple:
-        return dict(enumerate(value))
+    if issubclass(kind, _SEQUENCES):
+        return dict(enumerate(cast("list[Any]", value)))
     if issubclass(kind, BaseModel):
         return {**vars(value), **(value.model_extra or {}), **(value.__pydantic_private__ or {})}
     if hasattr(value, "__dict__"):

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -27,7 +28,9 @@ from pydantic import AnyHttpUrl, AnyUrl, BaseModel, HttpUrl
 
 from holdfast import InvalidValue
 
+CLASSES_MAX = 1_000
 _TAG = "$"
+_TEXT = frozenset({str})
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _WRITERS: dict[type, tuple[str, Callable[[Any], Any]]] = {}
 _READERS: dict[str, Callable[[Any], Any]] = {}
@@ -62,8 +65,8 @@ def _write(value: Any) -> Any:
         tag, write = _WRITERS[kind]
         return {_TAG: tag, "value": _write(write(value))}
     if issubclass(kind, dict):
-        if _TAG not in value and all(isinstance(key, str) and not isinstance(key, Enum) for key in value):
-            return {key: _write(each) for key, each in value.items()}
+        if _TAG not in value and _TEXT.issuperset(map(type, value)):
+            return {key: each if each.__class__ in _SCALARS else _write(each) for key, each in value.items()}
         return {_TAG: "dict", "value": [[_write(key), _write(each)] for key, each in value.items()]}
     if _is_data_class(kind):
         return {_TAG: "object", "value": [_name_of(kind), _write(_state_of(value))]}
@@ -91,6 +94,7 @@ def _is_data_class(kind: Any) -> bool:
     return is_named_tuple or dataclasses.is_dataclass(kind) or issubclass(kind, BaseModel | Enum)
 
 
+@lru_cache(maxsize=CLASSES_MAX)
 def _name_of(kind: type[Any]) -> str:
     kind = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
     name = f"{kind.__module__}:{kind.__qualname__}"

@@ -44,12 +44,11 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         self._lock = threading.Lock()
         self._checkpoints: dict[str, dict[str, str]] = {}  # by namespace and id, oldest first
         self._writes: dict[str, dict[str, dict[str, str]]] = {}  # by namespace, checkpoint id and task id
-        if content := last_progress(bytes, content):
-            self._checkpoints, self._writes = decode(content)
+        self._unread: bytes | None = content  # Most steps call no graph, so it is decoded on first use.
 
     def dump(self) -> bytes:
         with self._lock:
-            return encode([self._checkpoints, self._writes]) if self._checkpoints else b""
+            return encode([self._checkpoints, self._writes]) if self._unread is None else self._unread
 
     def _record(self) -> None:
         """Record the progress without waiting for the node, like LangGraph's default durability. A nested graph's
@@ -70,6 +69,9 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
                 code=FRAMEWORK_ERROR_CODE,
             )
         with self._lock:
+            if self._unread is not None and (content := last_progress(bytes, self._unread)):
+                self._checkpoints, self._writes = decode(content)
+            self._unread = None
             stored = self._checkpoints.get(namespace, {})
             if (found := wanted or max(stored, default="")) not in stored:
                 return None

@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -17,6 +17,7 @@ from langgraph.pregel import Pregel
 from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
+import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, UsageError
 from holdfast.adapters import current_context, inline_executor, skip_frames
 from holdfast.agents._errors import terminal_errors
@@ -24,7 +25,6 @@ from holdfast.agents._options import check_tool_names
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._checkpoints import ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
@@ -78,7 +78,7 @@ class DurableGraph:
             return await self.graph.ainvoke(input, config, **kwargs)
         return await self._invoke(_Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs))
 
-    async def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncIterator[Any]:
+    async def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncGenerator[Any]:
         """Run the graph like `ainvoke`, and yield what LangGraph's ``astream`` yields, also on replay.
 
         A node's messages and custom items arrive whole, when its step ends. Its tokens go to the invocation's stream.

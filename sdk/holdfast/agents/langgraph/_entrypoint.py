@@ -26,10 +26,10 @@ from langgraph.errors import GraphInterrupt, is_invalid_resume
 from langgraph.runtime import Runtime
 from langgraph.store.base import BaseStore, Op, Result
 
+import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
 from holdfast.agents._changes import copy_data
 from holdfast.agents._values import decode, encode
-from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
 from holdfast.agents.langgraph._interrupts import Answers
 from holdfast.agents.langgraph._options import NodePolicy
@@ -87,7 +87,7 @@ class Entrypoint:
                 except Exception as error:
                     if not is_invalid_resume(error):
                         raise
-                    await self._answers.ask_again(self._answers.last_used, str(error))
+                    await self._answers.ask_again(self._answers.invalid_answer(), str(error))
 
     def _config_of_pass(self) -> RunnableConfig:
         self._position = 0

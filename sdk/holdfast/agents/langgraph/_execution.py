@@ -31,11 +31,11 @@ from langgraph.func import entrypoint, task
 from langgraph.runtime import Runtime
 from pydantic import BaseModel
 
+import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
 from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
 from holdfast.agents._values import encode
-from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._callbacks import step_callbacks
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
 from holdfast.agents.langgraph._interrupts import Answers
@@ -103,7 +103,7 @@ class Work:
             return {"interrupts": list(bubble.args[0])}
         except Exception as error:
             if is_invalid_resume(error):
-                return {"invalid": [self.answers.last_used, str(error)]}
+                return {"invalid": [self.answers.invalid_answer(), str(error)]}
             if self._is_terminal(error):
                 raise as_terminal(error, status_of(error) or FRAMEWORK_ERROR_CODE) from error
             raise

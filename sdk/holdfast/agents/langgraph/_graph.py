@@ -20,9 +20,9 @@ from langgraph.errors import ParentCommand
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
+import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context
-from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._entrypoint import Entrypoint
 from holdfast.agents.langgraph._execution import Function, breakpoints_refused
 from holdfast.agents.langgraph._messages import name_input, name_updates

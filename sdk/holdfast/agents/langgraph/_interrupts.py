@@ -27,14 +27,20 @@ class Answers:
         self._name = name
         self._questions: dict[str, Any] = {}  # by the id of the interrupt
         self._values: dict[str, Any] = {}
-        self.last_used = ""
-        """The id of the interrupt that `next_answer` has answered last."""
+        self._given: dict[str, tuple[list[Any], int]] = {}  # the accepted answers of the asking task, and their number
 
     def next_answer(self, _consume: bool = False) -> Any:
         """Return the answer to the ``interrupt`` that calls this function, or None if there is none yet."""
         configurable = get_config().get("configurable", {})
-        self.last_used = interrupt_id(configurable["checkpoint_ns"], len(configurable[SCRATCHPAD].resume))
-        return self._values.get(self.last_used)
+        accepted: list[Any] = configurable[SCRATCHPAD].resume
+        interrupt = interrupt_id(configurable["checkpoint_ns"], len(accepted))
+        if interrupt in self._values:
+            self._given[interrupt] = accepted, len(accepted)
+        return self._values.get(interrupt)
+
+    def invalid_answer(self) -> str:
+        """Return the id of the interrupt that has not accepted its answer, among any that run in parallel."""
+        return next(key for key, (accepted, count) in reversed(self._given.items()) if len(accepted) == count)
 
     async def ask(self, interrupts: Iterable[Interrupt]) -> None:
         """Wait for the answers to interrupts, which are all pending at the same time."""
@@ -44,6 +50,7 @@ class Answers:
 
     async def ask_again(self, interrupt: str, problem: str) -> None:
         """Replace an answer that does not fit the interrupt's ``response_schema``."""
+        self._given.clear()
         if self._values[interrupt] is False:
             raise TerminalError(f"the request of {self._name} was refused", code=REFUSED_CODE)
         self._steps.ctx.log.warning("%s repeats its request, because the answer is invalid: %s", self._name, problem)
@@ -72,7 +79,7 @@ class Answers:
                 raise TerminalError(f"the call of {action['name']} was refused", code=REFUSED_CODE)
             self._steps.ctx.log.warning(
                 "the request for %s is repeated, because the answer is not a complete decision of a type in %s",
-                action["name"], allowed or _DECISION_TYPES,
+                action["name"], list(allowed or _DECISION_TYPES),
             )  # fmt: skip
 
 

@@ -17,13 +17,13 @@ from langchain_core.runnables import Runnable, RunnableConfig
 from langgraph.errors import ParentCommand
 from langgraph.store.base import BaseStore
 
+import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType
 from holdfast.agents._changes import Shared
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._values import decode
-from holdfast.agents.langgraph import _internals as private
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
 from holdfast.agents.langgraph._execution import Function, Work
 from holdfast.agents.langgraph._interrupts import Answers

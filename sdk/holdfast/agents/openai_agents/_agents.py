@@ -10,8 +10,8 @@ from typing import Any, cast
 from agents import Agent, FunctionTool, Handoff, Model, ModelBehaviorError, RunConfig, RunContextWrapper, Tool
 from agents.sandbox import SandboxAgent
 
+import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError
-from holdfast.agents.openai_agents import _internals as private
 from holdfast.agents.openai_agents._mcp import StepServer
 from holdfast.agents.openai_agents._model import StepModel, StepProvider, settings_problem
 from holdfast.agents.openai_agents._run import AgentRun

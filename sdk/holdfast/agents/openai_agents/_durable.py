@@ -18,13 +18,13 @@ from agents import (
 from agents.run_config import RunOptions
 from pydantic_core import to_jsonable_python
 
+import holdfast.agents.openai_agents._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, skip_frames
 from holdfast.agents._options import AgentOptions, check_options, check_tool_names
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents.openai_agents import _internals as private
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream

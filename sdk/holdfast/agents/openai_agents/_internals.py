@@ -8,7 +8,6 @@ guardrails it replaces. That needs a few facts which the SDK keeps to itself. It
 
 from __future__ import annotations
 
-import copy
 import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
@@ -63,8 +62,15 @@ class _Invoker(sdk_tool._FailureHandlingFunctionToolInvoker):
 
 
 def with_invoker(tool: FunctionTool, invoke: Invoke) -> FunctionTool:
-    twin = copy.copy(tool)
+    twin = _copy(tool)
     twin.on_invoke_tool = _Invoker(tool.on_invoke_tool, invoke)
+    return twin
+
+
+def _copy(tool: FunctionTool) -> FunctionTool:
+    """Copy a tool without checking its schema again, as ``copy.copy`` would for each run and call."""
+    twin = object.__new__(type(tool))
+    vars(twin).update(vars(tool))
     return twin
 
 
@@ -72,8 +78,12 @@ async def invoke_tool(
     tool: FunctionTool, context: ToolContext[Any], arguments: str, is_raised: Callable[[Exception], bool]
 ) -> Any:
     """Call a tool with its own timeout. Its ``failure_error_function`` gets only the errors that are not raised."""
-    bare = sdk_tool.set_function_tool_failure_error_function(copy.copy(tool), None)
+    bare = sdk_tool.set_function_tool_failure_error_function(_copy(tool), None)
+    if (bind := getattr(tool.on_invoke_tool, "__agents_bind_function_tool__", None)) is not None:
+        bare.on_invoke_tool = bind(bare)
     try:
+        if bind is not None and tool.timeout_seconds is None:  # The SDK would first inspect the function's annotations.
+            return await bare.on_invoke_tool(context, arguments)
         return await invoke_function_tool(function_tool=bare, context=context, arguments=arguments)
     except Exception as error:
         if is_raised(error):

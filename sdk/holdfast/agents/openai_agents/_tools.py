@@ -12,9 +12,9 @@ import agents
 from agents import FunctionTool, Tool
 from agents.tool_context import ToolContext
 
+import holdfast.agents.openai_agents._internals as private
 from holdfast import RetryableError, TerminalError, UsageError
 from holdfast.agents._options import tool_options
-from holdfast.agents.openai_agents import _internals as private
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun, call_function
 
 Guardrail = TypeVar("Guardrail")

@@ -84,16 +84,17 @@ class CallGuard(BaseCallbackHandler):
     on_chat_model_start = on_tool_start = on_retriever_start = on_llm_start
 
 
-def callbacks_with(config: RunnableConfig, handler: BaseCallbackHandler) -> BaseCallbackManager:
+def callbacks_with(config: RunnableConfig, handler: BaseCallbackHandler | None) -> BaseCallbackManager:
     """Return the callbacks of a node's config with another handler."""
     callbacks = cast("BaseCallbackManager", config.get("callbacks")).copy()
-    callbacks.add_handler(handler)
+    if handler is not None:
+        callbacks.add_handler(handler)
     return callbacks
 
 
-def step_callbacks(config: RunnableConfig, emits_text: bool) -> BaseCallbackManager:
+def step_callbacks(config: RunnableConfig, observer: type[UsageReporter] | None) -> BaseCallbackManager:
     """Return a node's callbacks for use in its step, without those that write to the handler's event loop."""
-    callbacks = callbacks_with(config, TextEmitter() if emits_text else UsageReporter())
+    callbacks = callbacks_with(config, None if observer is None else observer())
     for handler in list(callbacks.inheritable_handlers):
         if isinstance(handler, StreamMessagesHandler | CallGuard):
             callbacks.remove_handler(handler)

@@ -36,7 +36,7 @@ from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
 from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
 from holdfast.agents._values import encode
-from holdfast.agents.langgraph._callbacks import step_callbacks
+from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
 from holdfast.agents.langgraph._interrupts import Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
@@ -62,7 +62,8 @@ class Work:
     task_id: str
     """Replaces LangGraph's random id, which functions use as an idempotency key."""
     raises: tuple[type[Exception], ...]
-    emits_text: bool
+    observer: type[UsageReporter] | None
+    """The handler for the function's model calls. A tool has none, which spares LangChain's work for callbacks."""
     records_custom: bool
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
@@ -139,7 +140,7 @@ class Work:
             private.RESUMING: True,
             private.CALL: _NestedTasks(self.answers),
         }
-        callbacks = step_callbacks(self.config, self.emits_text)
+        callbacks = step_callbacks(self.config, self.observer)
         return {**self.config, "callbacks": callbacks, "configurable": configurable}
 
 

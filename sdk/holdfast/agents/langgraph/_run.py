@@ -24,6 +24,7 @@ from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._values import decode
+from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
 from holdfast.agents.langgraph._execution import Function, Work
 from holdfast.agents.langgraph._interrupts import Answers
@@ -54,7 +55,8 @@ class GraphRun:
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
         unlimited = {"model_limit": None, "token_limit": None} if is_router or "limit" in own else {}
         steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
-        work = self._work(name, function, value, config, policy, self.steps.streams and not is_router)
+        observer = TextEmitter if self.steps.streams and not is_router else UsageReporter
+        work = self._work(name, function, value, config, policy, observer)
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
             work, lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size)
@@ -66,7 +68,7 @@ class GraphRun:
         """Run a tool call as a step."""
         own = policy.step_options(self._options.get("tool_retry"))
         steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
-        work = self._work(name, function, state, config, policy, emits_text=False)
+        work = self._work(name, function, state, config, policy, observer=None)
         async with steps.tool_items(name, call["id"] or "", call["args"]):
             return await self._complete(work, lambda: steps.tool_step(name, work.execute, raises=self._raises))
 
@@ -74,7 +76,13 @@ class GraphRun:
         return AgentSteps(self.steps.ctx, cast("AgentOptions", self._options | options)) if options else self.steps
 
     def _work(
-        self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, emits_text: bool
+        self,
+        name: str,
+        function: Function,
+        value: Any,
+        config: RunnableConfig,
+        policy: NodePolicy,
+        observer: type[UsageReporter] | None,
     ) -> Work:
         if self._context is None:  # LangGraph builds the context from a dict, so only a node's config has it.
             self._context = Shared(config.get("configurable", {})[private.RUNTIME].context, "context", OPAQUE)
@@ -88,7 +96,7 @@ class GraphRun:
             answers=Answers(self.steps, name),
             task_id=str(self.steps.ctx.uuid()),
             raises=tuple(each.kind if isinstance(each, ExceptionType) else each for each in self._raises),
-            emits_text=emits_text,
+            observer=observer,
             records_custom=self._records_custom,
         )
 

@@ -1,0 +1,173 @@
+"""The rules for restricted tokens and for origins, without a node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from holdfast_cluster.admin.access.enforcement import run_restricted
+from holdfast_cluster.admin.access.redaction import VISIBLE_FIELDS, redact
+from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.config.origins import normalize_origins
+from holdfast_cluster.http.message import CORS, Request
+from holdfast_cluster.ingress.browsers import AllowedOrigins
+from holdfast_cluster.routing.admin_error import Forbidden
+from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.guards import guard_http
+from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.tokens import Tokens, TokensError, make_token
+from holdfast_cluster.sql.columns import COLUMNS
+from holdfast_cluster.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.text import Unreadable
+from tests.cluster.security.tenants import entry
+from tests.system.releases import PREVIOUS, environment_of
+
+TOKEN = make_token("team")
+
+
+class Recorder:
+    """A responder that records the status and the headers."""
+
+    on_disconnect = None
+
+    def respond(self, status, headers, body=b""):
+        self.status, self.headers = status, headers
+
+    def refuse(self, status, message):
+        self.respond(status, b"")
+
+
+def succeed(request, responder):
+    responder.respond(200, CORS)
+
+
+async def test_an_operation_that_declares_nothing_refuses_restricted_callers():
+    async def run(request):
+        raise AssertionError("the operation ran")
+
+    new = replace(Admin.GetStream, restriction=None)
+    for caller in (Caller("a", ("shop",)), Caller("a", payloads=False)):
+        with pytest.raises(Forbidden):
+            await run_restricted(new, pb.GetStreamRequest(), RestrictedCall(caller, None, run, run))
+
+
+@pytest.mark.parametrize(("services", "status"), [(["shop"], 403), (["shop", "*"], 200), (None, 200)])
+def test_a_handler_that_declares_nothing_refuses_a_limited_token(tmp_path, services, status):
+    (tmp_path / "tokens.toml").write_text(entry(TOKEN, "admin", services))
+    guarded, responder = guard_http(succeed, Tokens(str(tmp_path / "tokens.toml")), Permission.READ), Recorder()
+    guarded(Request(b"GET", b"/", {b"authorization": f"Bearer {TOKEN}".encode()}, b""), responder)
+    assert responder.status == status
+
+
+def test_an_empty_list_of_services_does_not_mean_all(tmp_path):
+    (tmp_path / "tokens.toml").write_text(entry(TOKEN, "admin", []))
+    with pytest.raises(TokensError, match="needs at least one service"):
+        Tokens(str(tmp_path / "tokens.toml"))
+
+
+def test_the_previous_release_refuses_a_file_with_a_restricted_token(tmp_path):
+    """The release before it has no tokens at all."""
+    entries = {"plain": ("operator", None), "limited": ("operator", ["shop"]), "status": ("status-only", None)}
+    for name, (role, services) in entries.items():
+        (tmp_path / name).write_text(entry(TOKEN, role, services))
+    program = """if True:
+        import sys
+        from holdfast_cluster.security.tokens import Tokens, TokensError
+        for name in sys.argv[1:]:
+            try:
+                Tokens(name)
+                print(name)
+            except TokensError:
+                pass
+    """
+    environment = os.environ | environment_of(PREVIOUS, tmp_path)
+    command = [sys.executable, "-c", program, *entries]
+    accepted = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=True
+    )
+    assert accepted.stdout.split() == ["plain"]
+
+
+def test_the_lists_of_visible_fields_and_columns_name_only_ones_that_exist():
+    messages = {**ep.DESCRIPTOR.message_types_by_name, **pb.DESCRIPTOR.message_types_by_name}
+    messages["Group"] = pb.JobPreview.Group.DESCRIPTOR
+    for name, fields in VISIBLE_FIELDS.items():
+        assert fields <= set(messages[name].fields_by_name), name
+    columns = {table: {column.name for column in declared} for table, declared in COLUMNS.items()}
+    assert all(column in columns[table] for table, (_, column) in OWNERS.items())
+    columns["sys_invocation"] |= columns["sys_invocation_status"]  # These two share one list.
+    columns["sys_invocation_status"] = columns["sys_invocation"]
+    assert all(visible <= columns[table] for table, visible in STATUS_COLUMNS.items())
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("it sleeps until 2026-01-01 08:00:00.000 UTC", "it sleeps until 2026-01-01 08:00:00.000 UTC"),
+        ('it waits for its call of bank/pay "secret"', "it waits for its call of bank/pay (hidden)"),
+        ("attempt 2 failed with 500: secret; the next attempt is due", "attempt 2 failed with 500: (hidden)"),
+        (
+            "its step 'a' is retried after 2 failures; it last failed with 500: secret' has no outcome yet",
+            "its step 'a' is retried after 2 failures; it last failed with 500: (hidden)",
+        ),
+        ("a sentence of a later release, with a secret", "(hidden)"),
+    ],
+)
+def test_only_the_known_beginning_of_a_cause_is_shown(text, shown):
+    cause = pb.Cause(text=text, since_ms=7)
+    redact(cause)
+    assert (cause.text, cause.since_ms) == (shown, 7)
+
+
+@pytest.mark.parametrize(
+    ("given", "normalized"),
+    [
+        ("HTTPS://Shop.example.com:443/, http://localhost:5173", "https://shop.example.com,http://localhost:5173"),
+        ("http://[::1]:80 capacitor://localhost", "http://[::1],capacitor://localhost"),
+        ("*", "*"),
+        ("None", "none"),
+    ],
+)
+def test_origins_are_spelled_as_browsers_send_them(given, normalized):
+    assert normalize_origins(given) == normalized
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "shop.example.com",
+        "https://*.example.com",
+        "https://a.example/app",
+        "*,https://a.example",
+        "null",
+        "http://a:70000",
+    ],
+)
+def test_a_value_that_would_match_no_origin_is_refused(given):
+    with pytest.raises(Unreadable, match="is not an origin"):
+        normalize_origins(given)
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "allowed"),
+    [
+        ({}, 200, b"*"),
+        ({b"origin": b"https://shop.example"}, 200, b"https://shop.example"),
+        ({b"origin": b"https://proxy.example", b"sec-fetch-site": b"same-origin"}, 200, b"https://proxy.example"),
+        ({b"origin": b"https://shop.example.org"}, 403, None),
+        ({b"origin": b"null"}, 403, None),
+        ({b"sec-fetch-site": b"cross-site"}, 403, None),  # a link or an image
+    ],
+)
+def test_only_allowed_origins_reach_the_ingress(headers, status, allowed):
+    responder = Recorder()
+    AllowedOrigins(succeed, ["https://shop.example"])(Request(b"GET", b"/s/h", headers, b""), responder)
+    sent = dict(line.split(b": ") for line in responder.headers.splitlines())
+    assert (responder.status, sent.get(b"access-control-allow-origin")) == (status, allowed)

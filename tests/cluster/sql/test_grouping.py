@@ -72,9 +72,7 @@ async def test_a_damaged_target_is_found(tmp_path: Path) -> None:
     store, _ = await filled(tmp_path)
     await store.close()
     file = tmp_path / "data.mdb"
-    content = file.read_bytes()
-    place = content.rindex(b"greeter")
-    file.write_bytes(content[:place] + b"Greeter" + content[place + 7 :])
+    file.write_bytes(file.read_bytes().replace(b"greeter", b"Greeter"))  # Some copies are in unused parts of pages.
     store = LmdbStore.open(tmp_path, partition=0)
     view = await store.view()
     with pytest.raises(StoreCorrupted, match="checksum"):

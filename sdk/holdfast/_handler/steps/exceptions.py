@@ -41,6 +41,7 @@ CLASSES_MAX = 1_000
 _TERMINAL_ATTRIBUTES = ("message", "code", "metadata")
 _HEAP_TYPE = 1 << 9
 """The flag of classes that are not built into the interpreter."""
+_Types = dict[type[Exception], ExceptionType]
 
 
 class _Record(msgspec.Struct):
@@ -58,8 +59,8 @@ class DeclaredExceptions:
 
     __slots__ = ("_retry_if", "_types")
 
-    def __init__(self, types: list[ExceptionType], retry_if: Callable[[Any], object] | None) -> None:
-        self._types = {each.kind: each for each in types}
+    def __init__(self, types: _Types, retry_if: Callable[[Any], object] | None) -> None:
+        self._types = types
         self._retry_if = retry_if
 
     def __contains__(self, error: BaseException) -> bool:
@@ -160,17 +161,27 @@ def declared_exceptions(options: StepOptions) -> DeclaredExceptions | None:
     if given is None:
         given = ()
     entries = cast("list[Any]", given) if isinstance(given, list | tuple) else [given]
-    types = [each if isinstance(each, ExceptionType) else ExceptionType(each) for each in entries]
-    for each in types:
-        _check_class(each.kind)
-    if len({(each.kind.__module__, each.kind.__qualname__) for each in types}) < len(types):
-        raise UsageError(f"raises has two entries with the same module and class name, in {caller()}")
+    types = _cached_types(*entries) if set(map(type, entries)) <= {type} else _checked_types(*entries)
     if retry_if is not None:
         if not types:
             raise UsageError(f"retry_if applies to the exceptions in `raises`, but none is declared, in {caller()}")
         if not callable(retry_if) or isinstance(retry_if, type) or iscoroutinefunction(retry_if):
             raise UsageError(f"retry_if must be a plain function that returns a bool, got {retry_if!r}, in {caller()}")
     return DeclaredExceptions(types, retry_if) if types else None
+
+
+def _checked_types(*entries: Any) -> _Types:
+    """Validate the entries of ``raises``, and index them by class. Raises UsageError."""
+    types = [each if isinstance(each, ExceptionType) else ExceptionType(each) for each in entries]
+    for each in types:
+        _check_class(each.kind)
+    if len({(each.kind.__module__, each.kind.__qualname__) for each in types}) < len(types):
+        raise UsageError(f"raises has two entries with the same module and class name, in {caller()}")
+    return {each.kind: each for each in types}
+
+
+_cached_types = lru_cache(maxsize=CLASSES_MAX)(_checked_types)
+"""`_checked_types` for plain classes. An adapter declares dozens of them for each step."""
 
 
 def _check_class(kind: Any) -> None:

@@ -69,6 +69,12 @@ class Durability(BaseDurabilityCapability[Any]):
     def in_durable_context(self) -> bool:
         return current_context() is not None
 
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        """False, because the steps emit the text. A run that streamed in the handler too would cost half as much again,
+        in every replay."""
+        return False
+
     def get_durable_operation_backend(self) -> StepBackend:
         return self._backend
 

@@ -15,7 +15,7 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
-from holdfast import ExceptionType, TerminalError
+from holdfast import TerminalError
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, classify_provider_error, status_of
 
 _PUBLIC: list[Any] = [getattr(exceptions, name) for name in exceptions.__all__]
@@ -33,8 +33,8 @@ _HTTP_ERRORS: dict[type, type[ModelHTTPError]] = {
 """For each category of error, such as a rate limit, a class that is also a ModelHTTPError. Pydantic AI's own classes of
 this kind are private, and have the name of their category, so a journal could not tell the two apart."""
 
-TOOL_ERRORS = [ExceptionType(kind) for kind in (*_ERRORS, *_HTTP_ERRORS.values())]
-MODEL_ERRORS = [*TOOL_ERRORS, ExceptionType(TimeoutError)]
+TOOL_ERRORS = (*_ERRORS, *_HTTP_ERRORS.values())
+MODEL_ERRORS = (*TOOL_ERRORS, TimeoutError)
 
 
 def prepared_failure(error: Exception, *, is_model: bool) -> Exception:

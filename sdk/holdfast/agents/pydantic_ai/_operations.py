@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, cast
@@ -18,7 +18,6 @@ from pydantic_ai.agent import AbstractAgent
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BoundDurableOperation,
-    CapabilityOperationId,
     DurableOperation,
     DurableOperationBackend,
     EventStreamHandlerId,
@@ -75,6 +74,8 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
         self.steps = steps
         self.has_fallback = False
         """Whether a capability handles failed model requests."""
+        self.request_stream: Callable[[Any], Awaitable[Any]] | None = None
+        """The function that requests an answer as a stream, if text is emitted."""
         self._deps: Shared[Any] | None = None
 
     def deps(self, ctx: RunContext[Any]) -> Shared[Any]:
@@ -84,6 +85,9 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
         return self._deps
 
     def bind(self, operation: DurableOperation[Any, Any, Any]) -> BoundDurableOperation[Any, Any, Any]:
+        identity = operation.operation_id
+        if isinstance(identity, ModelRequestId) and identity.streaming and self.steps.streams:
+            self.request_stream = operation.handler
         return _BoundOperation(self, operation)
 
     def config_for_tool(self, operation: Any, *, tool: object | None, tool_name: str) -> dict[str, Any]:
@@ -161,15 +165,12 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
     async def _execute(self, params: Any) -> dict[str, Any]:
         """Run the operation in its step. The user's code gets copies of what it may change in the run's context."""
         operation = self._operation
+        if operation.config_role == "model":
+            return {"result": operation.result_codec.dump(await self._ask_model(params))}
         is_tool = operation.config_role == "tool"
-        if not (is_tool or isinstance(operation.operation_id, CapabilityOperationId)):
-            result = await operation.handler(params)
-            if isinstance(response := getattr(result, "response", result), ModelResponse):
-                report_usage(response.model_name, response.usage.input_tokens, response.usage.output_tokens)
-            return {"result": operation.result_codec.dump(result)}
         ctx = _run_context(params)
         deps = self._backend.deps(ctx).draft()
-        usage_before, usage = copy.deepcopy(ctx.usage), copy.deepcopy(ctx.usage)
+        usage_before, usage = copy.copy(ctx.usage), copy.copy(ctx.usage)
         own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
         outcome = {"result": operation.result_codec.dump(await operation.handler(replace(params, **own)))}
         if changes := deps.changes():
@@ -180,6 +181,22 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
             outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
         return outcome
+
+    async def _ask_model(self, params: Any) -> Any:
+        """Run an operation of the model. An answer is streamed within the step, even if the run wants it whole."""
+        identity, request_stream = self._operation.operation_id, self._backend.request_stream
+        if isinstance(identity, ModelRequestId) and not identity.streaming and request_stream is not None:
+            result = _response_of(await request_stream(params))
+        else:
+            result = await self._operation.handler(params)
+        if isinstance(response := _response_of(result), ModelResponse):
+            report_usage(response.model_name, response.usage.input_tokens, response.usage.output_tokens)
+        return result
+
+
+def _response_of(result: Any) -> Any:
+    """Unwrap the result of a streamed request, which may come with its output mode."""
+    return getattr(result, "response", result)
 
 
 def _characters(messages: list[ModelMessage]) -> int:

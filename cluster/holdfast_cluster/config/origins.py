@@ -15,7 +15,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 def normalize_origins(text: str) -> str:
     """Return a list of origins as browsers spell them, separated by commas. Raises Unreadable."""
-    parts = [part for part in re.split(r"[\s,;]+", text.lower()) if part]
+    parts: list[str] = [part for part in re.split(r"[\s,;]+", text.lower()) if part]
     if parts in ([ANY], [NONE]):
         return parts[0]
     return ",".join(map(_normalize, parts)) or NONE

@@ -26,7 +26,17 @@ BEYOND_THE_JOURNAL = 2**32 - 1
 """With this ``journal_from``, GetInvocation returns no entries, events or logs."""
 
 
-class ServiceCheck(Request, RequestHolder):
+class _Holder(RequestHolder):
+    """Withdraws the check when the request that it holds is withdrawn."""
+
+    def __init__(self, check: Request) -> None:
+        self._check = check
+
+    def drop(self, request: Request) -> None:
+        self._check.withdraw()
+
+
+class ServiceCheck(Request):
     """Holds a client's request until its invocation is known to belong to one of the caller's services."""
 
     def __init__(self, router: Router, held: Request, caller: Caller) -> None:
@@ -37,32 +47,33 @@ class ServiceCheck(Request, RequestHolder):
         self.partition, self.question = held.partition, Administer("GetInvocation", message.SerializeToString())
 
     def start(self) -> None:
-        self._held.holder = self
+        self._held.holder = _Holder(self)
         self._router.ask(self)
 
-    def drop(self, request: Request) -> None:
-        self.withdraw()
+    @property
+    def _is_holding(self) -> bool:
+        return isinstance(self._held.holder, _Holder)
 
     def answered(self, answer: Answer) -> None:
         if isinstance(answer, Refused) and answer.code != grpc.StatusCode.NOT_FOUND.value[0]:
             self._refuse(ingress_error.from_log(LogError(answer.message)))
         elif not (isinstance(answer, Administered) and self._caller.covers(_service(answer))):
             self._refuse(ingress_error.not_found(self._held.id))
-        elif self._held.holder is self:
+        elif self._is_holding:
             self._held.holder = None
             self._router.ask(self._held)
 
     def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if self._router.alone:
             self._refuse(ingress_error.from_log(error))
-        elif self._held.holder is self:
+        elif self._is_holding:
             self._router.resend(self)
 
     def on_leader_overdue(self, maybe_accepted: bool) -> None:
         self._held.on_leader_overdue(maybe_accepted=False)
 
     def _refuse(self, error: IngressError) -> None:
-        if self._held.holder is self:
+        if self._is_holding:
             self._held.holder = None
             self._held.answered(refusal(error))
 

@@ -133,6 +133,8 @@ class Tokens:
         self.refused = Counter[Refusal]()
         self._path = path
         self._stamp = self._stat()
+        self._entries: dict[str, Entry] = {}
+        self._callers: dict[str, Caller] = {}
         self._load()
         self._problem = ""
         self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS

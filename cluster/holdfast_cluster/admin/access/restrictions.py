@@ -35,7 +35,7 @@ class RestrictedCall:
 
     caller: Caller
     catalog: Catalog
-    run: Callable[[Message], Awaitable[Any]]
+    run: Callable[[Any], Awaitable[Any]]
     """Runs the requested operation."""
     look_up: Callable[[str, Message], Awaitable[Any]]
     """Runs the reading operation with this name without restrictions, to learn which service something belongs to."""

@@ -84,7 +84,8 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 def _terminal_copy(error: Exception) -> TerminalError:
     """Copy an error into a class that also inherits from TerminalError, without calling a constructor."""
-    kind: Any = _terminal_class(type(error))
+    kind: Any = _terminal_class(cast("Any", type(error)))
+    copy: Any
     if isinstance(error, ExceptionGroup):
         group = cast("ExceptionGroup[Exception]", error)
         copy = BaseExceptionGroup.__new__(kind, group.message, group.exceptions)
@@ -94,7 +95,8 @@ def _terminal_copy(error: Exception) -> TerminalError:
             builtin = builtin.__base__
         copy = builtin.__new__(kind)
     copy.args = error.args
-    vars(copy).update(vars(error))
+    state: dict[str, Any] = copy.__dict__
+    state.update(vars(error))
     return cast("TerminalError", copy)
 
 
@@ -104,4 +106,5 @@ def _terminal_class(kind: type[Exception]) -> type[Exception]:
         return TerminalError
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     attributes = dict.fromkeys(("message", "code", "metadata"))  # They hide properties of `kind` with these names.
-    return type(kind.__name__, (kind, TerminalError), names | attributes)
+    bases: Any = (kind, TerminalError)
+    return type(kind.__name__, bases, names | attributes)

@@ -63,7 +63,7 @@ def check_options(options: AgentOptions) -> None:
     tools: Any = options.get("tools", {})
     if not isinstance(tools, Mapping):
         raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {tools!r}")
-    for name, each in cast("Mapping[Any, Any]", tools).items():
+    for name, each in cast("Mapping[object, object]", tools).items():
         if not (isinstance(name, str) and isinstance(each, Mapping)):
             raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {name!r}: {each!r}")
         _check(cast("Mapping[str, Any]", each), ToolOptions.__annotations__, f"tool {name!r}")
@@ -107,7 +107,7 @@ def _expected(name: str, value: Any) -> str:
             return "True or False"
         case "timeout":
             try:
-                to_ms(value)
+                to_ms(cast("Duration", value))
             except (TypeError, ValueError):
                 return "a duration, such as 30 or '5m'"
             return ""

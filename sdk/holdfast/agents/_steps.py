@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
 from holdfast.adapters import skip_frames
@@ -111,7 +111,9 @@ class AgentSteps:
             set_step_details(tool=tool)
             return await call()
 
-        options = StepOptions(name=tool, type=bytes, raises=raises, **tool_options(self.options, tool))
+        options = cast(
+            "StepOptions", {"name": tool, "type": bytes, "raises": raises, **tool_options(self.options, tool)}
+        )
         if not options.get("at_most_once"):
             options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
         return await self.ctx.step(**options)(run)

@@ -175,7 +175,7 @@ class Durability(BaseDurabilityCapability[Any]):
         self._refuse_unknown_tools()
         return wrapped
 
-    async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:  # type: ignore[override]
+    async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:
         token = TOOL_CALL.set(call)
         try:
             return await super().wrap_tool_execute(ctx, call=call, **arguments)

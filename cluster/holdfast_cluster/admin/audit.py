@@ -105,7 +105,7 @@ def log(caller: str, method: str, request: Message, refusal: str | None = None) 
 
 def _log(caller: str, method: str, request: Message, outcome: str) -> str:
     fields = " ".join(_describe_fields(request))
-    logger.info("%s requested by %s: %s%s", method, caller, fields, outcome, extra={"who": caller, "did": method})
+    logger.info("%s asked for %s %s%s", caller, method, fields, outcome, extra={"who": caller, "did": method})
     return fields
 
 

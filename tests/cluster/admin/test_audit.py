@@ -201,4 +201,4 @@ async def test_a_new_rpc_of_any_service_is_audited_unless_it_is_declared_otherwi
     finally:
         await server.close(0)
     lines = [each.getMessage() for each in caplog.records if hasattr(each, "did")]
-    assert lines == ["Things/Shred requested by anonymous: id='a'"]
+    assert lines == ["anonymous asked for Things/Shred id='a'"]

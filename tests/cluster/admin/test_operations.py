@@ -58,7 +58,7 @@ async def test_changes_and_refusals_are_audited_and_reads_are_not(node, audited)
     with pytest.raises(NotFound):
         await admin.execute(Admin.RemoveDeployment, pb.RemoveDeploymentRequest(id="dp_2"), Caller("bob"))
     killed, refused = audited()
-    assert killed == ("ada", "KillInvocation", f"KillInvocation requested by ada: id={invocation_id!r}")
+    assert killed == ("ada", "KillInvocation", f"ada asked for KillInvocation id={invocation_id!r}")
     assert refused[:2] == ("bob", "RemoveDeployment")
     assert "refused" in refused[2]
 

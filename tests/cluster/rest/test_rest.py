@@ -242,8 +242,8 @@ def test_the_audit_log_names_the_caller_and_the_change_but_no_values(real, ask, 
     real.done("invocations", "kill", invocation_id)
     ask("PATCH", f"/invocations/{invocation_id}/cancel")
     real.done("state", "set", "counter", key, "value", '"private"')
-    lines = [line for line in real.process.log.read_text().splitlines() if "requested by" in line]
-    assert any(f"KillInvocation requested by anonymous: ids=[{invocation_id}]" in line for line in lines)
+    lines = [line for line in real.process.log.read_text().splitlines() if "asked for" in line]
+    assert any(f"anonymous asked for KillInvocation ids=[{invocation_id}]" in line for line in lines)
     assert any("CancelInvocation" in line and "refused, " in line and invocation_id in line for line in lines)
     (edit,) = [line for line in lines if "EditState" in line and key in line]
     assert "set=[value]" in edit

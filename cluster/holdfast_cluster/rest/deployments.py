@@ -16,7 +16,7 @@ from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.rest.services import Note, ServiceDocument, service_document
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, WrongShape
-from holdfast_cluster.sql.scan.rows import time_text
+from holdfast_cluster.sql.scan.values import time_text
 from holdfast_partition_processor.endpoints.discovery import DiscoveryError
 from holdfast_partition_processor.endpoints.http.discovery import check_headers
 from holdfast_partition_processor.endpoints.http.uri import as_uri

@@ -19,7 +19,7 @@ from holdfast_cluster.metrics.history import Point
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import Forbidden
 from holdfast_cluster.sql.query import Answer
-from holdfast_cluster.sql.scan.rows import time_text
+from holdfast_cluster.sql.scan.values import time_text
 from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()

@@ -20,7 +20,7 @@ from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.sources.kafka.subscription import properties_of
-from holdfast_cluster.sql.scan.rows import time_text
+from holdfast_cluster.sql.scan.values import time_text
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import new_subscription_id
 from holdfast_proto.text import Unreadable

@@ -17,7 +17,7 @@ from holdfast_cluster.admin.documents import parse_json, text_of
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import NotFound, WrongShape
-from holdfast_cluster.sql.scan.rows import time_text
+from holdfast_cluster.sql.scan.values import time_text
 from holdfast_partition_processor.catalog.handler_options import read_options
 from holdfast_partition_processor.model.scope import check as check_scope
 from holdfast_partition_processor.model.scope import within

@@ -49,8 +49,10 @@ from holdfast_cluster.sql.columns import (
     Value,
 )
 from holdfast_cluster.sql.scan.pages import ID_COLUMNS, Filter, Page, Scan, lookup_of, read_page
-from holdfast_cluster.sql.scan.rows import ROWS, PartitionView, id_text, signed, time_text
+from holdfast_cluster.sql.scan.rows import ROWS
+from holdfast_cluster.sql.scan.table import PartitionView
 from holdfast_cluster.sql.scan.time_order import TimeOrderPage, TimeOrderRequest, read_time_order_page
+from holdfast_cluster.sql.scan.values import id_text, signed, time_text
 from holdfast_cluster.sql.visibility import Visibility
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog

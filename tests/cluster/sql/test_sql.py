@@ -23,7 +23,7 @@ from holdfast_cluster.sql.dialect.translation import translate
 from holdfast_cluster.sql.engine import FullSortRequired, run
 from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.sql.scan.pages import Filter, Page, Scan
-from holdfast_cluster.sql.scan.rows import time_text
+from holdfast_cluster.sql.scan.values import time_text
 from holdfast_partition_processor.model.ids import partition_key_of
 from tests.cluster.sql.twins import Twins
 from tests.waiting import eventually

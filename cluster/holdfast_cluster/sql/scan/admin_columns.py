@@ -1,6 +1,6 @@
 """The columns of the SQL tables ``jobs`` and ``audit_log``, computed from a stored row and its key.
 
-A column whose name is "at" or ends in "_at" yields milliseconds, which `rows` formats as a time.
+A column whose name is "at" or ends in "_at" yields milliseconds, which `whole_table` formats as a time.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, ROW_COUNT, Row, Type, Value
-from holdfast_cluster.sql.scan.rows import ROWS, Batches, Counted, Lookup, PartitionView, Position
+from holdfast_cluster.sql.scan.rows import ROWS
+from holdfast_cluster.sql.scan.table import Batches, Counted, Lookup, PartitionView, Position
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 

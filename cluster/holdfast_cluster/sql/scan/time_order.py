@@ -24,7 +24,7 @@ import msgspec
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_cluster.sql.scan.grouping import RowGrouper, narrow
 from holdfast_cluster.sql.scan.pages import Filter, all_pass
-from holdfast_cluster.sql.scan.rows import PartitionView
+from holdfast_cluster.sql.scan.table import PartitionView
 from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.count_cache import KindCounts

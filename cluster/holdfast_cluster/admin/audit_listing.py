@@ -10,7 +10,7 @@ from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter, check_not_empty
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.admin.operations import operation
+from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -42,7 +42,7 @@ async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest
 class AuditRpcs:
     _node: AdminNode
 
-    @operation(Permission.READ, restriction=_own_records, leader_of=lambda *_: CATALOG_PARTITION, rest="GET /audit")
+    @operation(Permission.READ, restriction=_own_records, leader_of=catalog_partition, rest="GET /audit")
     async def ListAuditRecords(self, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
         """List the changes that operators have requested, the newest first."""
         processor = self._node.processors[CATALOG_PARTITION]

@@ -26,6 +26,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from holdfast_cluster.admin.access.restrictions import Restriction
 from holdfast_cluster.security.permissions import Permission, check_complete
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_proto import admin_pb2 as pb
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Admin"]
@@ -120,6 +121,11 @@ def operation(
         )
 
     return declare
+
+
+def catalog_partition(servicer: object, request: Message) -> int:
+    """Select the partition that stores the catalog; a value for ``leader_of``."""
+    return CATALOG_PARTITION
 
 
 def operations_of(servicer: type) -> dict[str, Operation[Any, Any]]:

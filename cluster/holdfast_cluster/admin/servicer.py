@@ -12,12 +12,11 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
-from msgspec.structs import replace
 
 from holdfast_cluster.admin.access import restrictions
 from holdfast_cluster.admin.access.enforcement import run_restricted
@@ -25,9 +24,7 @@ from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
-from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.findings import trouble_findings, unresponsive_findings
-from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
     TROUBLES_OF_NODE,
     ClusterAdmin,
@@ -41,17 +38,13 @@ from holdfast_cluster.admin.cluster.pause import (
     set_cluster_paused,
     set_partition_paused,
 )
-from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
+from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, answer_count
+from holdfast_cluster.admin.deployments.rpcs import DeploymentRpcs
 from holdfast_cluster.admin.deployments.view import (
-    add_endpoint_states,
-    deployment_message,
-    offered,
     service_message,
 )
 from holdfast_cluster.admin.deployments.workers import (
     WORKERS_OF_NODE,
-    list_workers,
-    local_workers,
     with_stranded_invocations,
 )
 from holdfast_cluster.admin.invocations.explanation import explain
@@ -71,9 +64,18 @@ from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
 from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, JobRpcs
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
 from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
-from holdfast_cluster.admin.operations import Audit, Operation, RequestT, ResponseT, operation, operations_of
+from holdfast_cluster.admin.node_requests import ask_other_nodes
+from holdfast_cluster.admin.operations import (
+    Audit,
+    Operation,
+    RequestT,
+    ResponseT,
+    catalog_partition,
+    operation,
+    operations_of,
+)
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
@@ -87,13 +89,10 @@ from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
-from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
-from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.invocation.queries import read_stream
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
@@ -112,17 +111,7 @@ INLINE_ENTRIES_MAX = 100
 ELECTION_SECONDS_MAX = 5.0
 """How long an operation with a local fallback waits for a leader. An election takes one or two seconds."""
 
-_OUTCOMES = {
-    RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,
-    RegistrationOutcome.UNCHANGED: pb.RegisterDeploymentResponse.UNCHANGED,
-    RegistrationOutcome.OVERWRITTEN: pb.RegisterDeploymentResponse.OVERWRITTEN,
-}
-
 READ, OPERATE, ADMINISTER = Permission.READ, Permission.OPERATE, Permission.ADMINISTER
-
-
-def _catalog(_: AdminServicer, request: Message) -> int:
-    return CATALOG_PARTITION
 
 
 def _partition_of_invocation(self: AdminServicer, request: pb.InvocationRequest) -> int:
@@ -154,18 +143,7 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
-class ServedNode(AdminNode, Protocol):
-    """An `AdminNode` with the administration components that are built on top of it."""
-
-    @property
-    def deployment_admin(self) -> DeploymentAdmin: ...
-    @property
-    def maintenance(self) -> ReplicaMaintenance: ...
-    @property
-    def backup_admin(self) -> BackupAdmin: ...
-
-
-class AdminServicer(JobRpcs, AuditRpcs):
+class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
     _node: ServedNode
@@ -202,91 +180,9 @@ class AdminServicer(JobRpcs, AuditRpcs):
         """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
         self.query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries
 
-    # ------------------------------------------------------------ deployments and services
+    # ------------------------------------------------------------ services
 
-    @operation(OPERATE, leader_of=_catalog)
-    async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
-        registration = await self._node.deployment_admin.register(
-            request.address.strip(),
-            force=request.force,
-            breaking=request.breaking,
-            dry_run=request.dry_run,
-            metadata=request.metadata,
-            http=_http(request) if request.HasField("http") else None,
-        )
-        return self._registered(registration)
-
-    @operation(OPERATE, leader_of=_catalog)
-    async def MoveDeployment(self, request: pb.MoveDeploymentRequest) -> pb.RegisterDeploymentResponse:
-        admin = self._node.deployment_admin
-        registration = await admin.move(
-            request.id,
-            request.address.strip(),
-            force=request.force,
-            dry_run=request.dry_run,
-            change_http=lambda http: _updated_http(http, request),
-        )
-        return self._registered(registration)
-
-    def _registered(self, registration: Registration) -> pb.RegisterDeploymentResponse:
-        catalog = self._node.catalog
-        return pb.RegisterDeploymentResponse(
-            outcome=_OUTCOMES[registration.outcome],
-            deployment=deployment_message(catalog, registration.deployment),
-            notes=registration.notes,
-            offered=offered(catalog, registration.deployment),
-        )
-
-    @operation(READ, restriction=restrictions.list_deployments, leader_of=_catalog)
-    async def ListDeployments(self, request: pb.ListDeploymentsRequest) -> pb.ListDeploymentsResponse:
-        catalog = self._node.catalog
-        oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
-        response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
-        if request.count_invocations:
-            for item, pinned in zip(
-                response.deployments, await self._node.deployment_admin.count(oldest_first), strict=True
-            ):
-                item.pinned_invocations = pinned
-                item.drained = not pinned and not any(service.latest for service in item.services)
-        await add_endpoint_states(self._node.endpoints, catalog, response.deployments)
-        return response
-
-    @operation(READ, restriction=restrictions.get_deployment, leader_of=_catalog)
-    async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
-        found = deployment_message(self._node.catalog, self._node.deployment_admin.deployment(request.id))
-        await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
-        return found
-
-    @operation(OPERATE, restriction=restrictions.remove_deployment, leader_of=_catalog)
-    async def RemoveDeployment(self, request: pb.RemoveDeploymentRequest) -> pb.RemoveDeploymentResponse:
-        await self._node.deployment_admin.remove(request.id, force=request.force)
-        return pb.RemoveDeploymentResponse()
-
-    @operation(READ, restriction=restrictions.list_workers, rest="GET /workers")
-    async def ListWorkers(self, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
-        """List the versions of workers, and the workers that are connected."""
-        return await list_workers(self._node, self._node.maintenance.others)
-
-    async def _serve_workers(self, _: bytes) -> bytes:
-        return local_workers(self._node).SerializeToString()
-
-    @operation(OPERATE, leader_of=_catalog, rest="POST /workers/rollback")
-    async def RollBackWorkers(self, request: pb.RollBackWorkersRequest) -> pb.RollBackWorkersResponse:
-        """Make a version of workers the latest again."""
-        version = request.version.strip()
-        planned = await self._node.deployment_admin.roll_back(version, dry_run=request.dry_run)
-        if planned is None:
-            return pb.RollBackWorkersResponse(changed=True, notes=["it becomes the latest when its next worker starts"])
-        response = pb.RollBackWorkersResponse(
-            deployment=deployment_message(self._node.catalog, planned.deployment),
-            changed=planned.outcome is not RegistrationOutcome.UNCHANGED,
-            notes=planned.notes,
-        )
-        if not self._node.sessions.processes_at(planned.deployment.address):
-            response.notes.append("no worker of this version is connected; new invocations wait until one is")
-        return response
-
-    @operation(READ, restriction=restrictions.list_services, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.list_services, leader_of=catalog_partition)
     async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
         catalog = self._node.catalog
         response = pb.ListServicesResponse(
@@ -297,11 +193,11 @@ class AdminServicer(JobRpcs, AuditRpcs):
             service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
         return response
 
-    @operation(READ, restriction=restrictions.get_service, leader_of=_catalog)
+    @operation(READ, restriction=restrictions.get_service, leader_of=catalog_partition)
     async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.name))
 
-    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=_catalog)
+    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=catalog_partition)
     async def ConfigureService(self, request: pb.ConfigureServiceRequest) -> pb.Service:
         await self._node.deployment_admin.configure(request.service, request.handler, request.set, request.reset)
         return service_message(self._node.catalog, self._node.deployment_admin.service(request.service))
@@ -436,31 +332,31 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ Kafka
 
-    @operation(OPERATE, leader_of=_catalog, audit=Audit.NONE)  # It only reads, but returns secrets.
+    @operation(OPERATE, leader_of=catalog_partition, audit=Audit.NONE)  # It only reads, but returns secrets.
     async def GetKafkaPlan(self, request: pb.GetKafkaPlanRequest) -> pb.KafkaPlan:
         return self._kafka.plan()
 
-    @operation(OPERATE, leader_of=_catalog, idempotent=False)
+    @operation(OPERATE, leader_of=catalog_partition, idempotent=False)
     async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
         return await self._kafka.change(request)
 
-    @operation(OPERATE, leader_of=_catalog, audit=Audit.NONE)  # Source processes send it every few seconds.
+    @operation(OPERATE, leader_of=catalog_partition, audit=Audit.NONE)  # Source processes send it every few seconds.
     async def SyncKafkaBookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
         return await self._bookmarks.sync(request)
 
     # ------------------------------------------------------------ sources
 
-    @operation(Permission.CALL, leader_of=_catalog, audit=Audit.NONE)  # Sent every few seconds.
+    @operation(Permission.CALL, leader_of=catalog_partition, audit=Audit.NONE)  # Sent every few seconds.
     async def ReportSources(self, request: pb.ReportSourcesRequest) -> pb.ReportSourcesResponse:
         await self._sources.report(request)
         return pb.ReportSourcesResponse()
 
-    @operation(READ, leader_of=_catalog, rest="GET /sources")
+    @operation(READ, leader_of=catalog_partition, rest="GET /sources")
     async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
         """List the Kafka subscriptions and outbox tables, with their processes and their lag."""
         return pb.ListSourcesResponse(sources=self._sources.states())
 
-    @operation(OPERATE, leader_of=_catalog, idempotent=False, rest="POST /sources/forget")
+    @operation(OPERATE, leader_of=catalog_partition, idempotent=False, rest="POST /sources/forget")
     async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
         """Stop expecting a reader for a source whose process is gone for good."""
         await self._sources.forget(request.name, dry_run=request.dry_run)
@@ -468,7 +364,7 @@ class AdminServicer(JobRpcs, AuditRpcs):
 
     # ------------------------------------------------------------ limits
 
-    @operation(OPERATE, restriction=restrictions.set_limit, leader_of=_catalog)
+    @operation(OPERATE, restriction=restrictions.set_limit, leader_of=catalog_partition)
     async def SetLimit(self, request: pb.SetLimitRequest) -> pb.SetLimitResponse:
         return await set_limit(
             self._node.processors[CATALOG_PARTITION], lambda: self._node.catalog.flows.rules, request
@@ -784,24 +680,3 @@ def _row(storage: Storage, invocation_id: bytes, text: str) -> Invocation:
     if row is None:
         raise unknown_invocation(text)
     return row
-
-
-def _updated_http(http: HttpEndpoint | None, request: pb.MoveDeploymentRequest) -> HttpEndpoint | None:
-    """Return the HTTP options with the request's changes applied. Raises InvalidRequest."""
-    changes: dict[str, Any] = {
-        name: getattr(request, name) for name in ("http_1", "assume_role") if request.HasField(name)
-    }
-    if request.HasField("headers"):
-        changes["headers"] = tuple(sorted(request.headers.values.items()))
-    if http is None and not is_http(request.address):
-        if any(changes.values()):
-            raise InvalidRequest("headers, the HTTP version and a role apply only to an endpoint over HTTP")
-        return None
-    return replace(http or HttpEndpoint(), **changes)
-
-
-def _http(request: pb.RegisterDeploymentRequest) -> HttpEndpoint:
-    given = request.http
-    return HttpEndpoint(
-        headers=tuple(sorted(given.headers.items())), http_1=given.http_1, assume_role=given.assume_role
-    )

@@ -24,6 +24,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import derived_fresh_id, invocation_id_of, partition_key_of
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_partition_processor.tables.store import LmdbStore
@@ -172,7 +173,7 @@ def batches(workload: Callable[[int], Records], invocations: int, first: int = 0
         callers = [workload(number) for number in range(start, min(start + IN_FLIGHT, invocations))]
         for records in zip(*callers, strict=True):
             commands = [command for record in records for command in record]
-            found.append(c.decode_batch(c.encode_batch(START_MS + start, commands)))
+            found.append(decode_batch(encode_batch(START_MS + start, commands)))
     return found
 
 

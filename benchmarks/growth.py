@@ -18,7 +18,7 @@ from pathlib import Path
 
 from benchmarks.apply import IN_FLIGHT, batches, checkout
 from holdfast_partition_processor.machine.state_machine import StateMachine
-from holdfast_partition_processor.model.command import encode_batch
+from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.tables.store import LmdbStore
 
 RUNS_PER_WRITE_BACK = 2 * IN_FLIGHT

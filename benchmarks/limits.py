@@ -41,6 +41,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import SetTimer, StartAttempt
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
+from holdfast_partition_processor.model.log_encoding import encode_command
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
@@ -76,7 +77,7 @@ class Partition:
         """Apply the commands as one entry, and return the ids of the invocations that it starts."""
         self.index += 1
         now_ms = 1_700_000_000_000 + self.index
-        encoded = tuple(c.encode_command(command)[1] for command in (*self.due, *commands))
+        encoded = tuple(encode_command(command)[1] for command in (*self.due, *commands))
         actions = self.machine.apply(self.index, c.Batch(c.FORMAT_VERSION, now_ms, encoded))
         timers = [action for action in actions if type(action) is SetTimer and action.due_ms <= now_ms]
         self.due = [c.TimerFired(timer.due_ms, timer.timer) for timer in timers]

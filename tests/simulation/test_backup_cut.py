@@ -19,6 +19,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import removed_key
+from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation import program as g
 from holdfast_partition_processor.simulation.components import CLUSTER, DIRECTORY, LOG_GROUP
@@ -66,7 +67,7 @@ class History:
         assert verdict.ok, verdict
         self.ids = {number: client.id for number, client in world.workload.clients.items()}
         self.batches = [
-            [(entry.index, c.decode_batch(entry.payload)) for entry in log if entry.kind is EntryKind.NORMAL]
+            [(entry.index, decode_batch(entry.payload)) for entry in log if entry.kind is EntryKind.NORMAL]
             for log in self.logs
         ]
         self.times = sorted(batch.now_ms for log in self.batches for _, batch in log)

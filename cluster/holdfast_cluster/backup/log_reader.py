@@ -16,7 +16,8 @@ from itertools import islice
 from holdfast_cluster.backup.archive import Chunk, GroupArchive, Snapshot, SnapshotId
 from holdfast_cluster.backup.object_store import BadObject
 from holdfast_log.types import Entry, EntryKind, group_name
-from holdfast_partition_processor.model.command import Batch, UnknownCommand, decode_batch
+from holdfast_partition_processor.model.command import Batch
+from holdfast_partition_processor.model.log_encoding import UnknownCommand, decode_batch
 
 DOWNLOADS_MAX = 8
 

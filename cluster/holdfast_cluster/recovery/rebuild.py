@@ -32,7 +32,7 @@ from holdfast_log.types import EntryKind, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
-from holdfast_partition_processor.model.command import decode_batch
+from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_partition_processor.tables.errors import StoreCorrupted, WrongStore
 from holdfast_partition_processor.tables.store import LmdbStore
 

@@ -22,7 +22,7 @@ from holdfast_log.wal.identity import NodeIdentity, lock_directory
 from holdfast_log.wal.reader import WalReader
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import encode_batch
+from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.partition_processor.leader.fakes import invoke

@@ -29,11 +29,9 @@ from holdfast_partition_processor.model.command import (
     Service,
     ServiceType,
     Target,
-    decode_batch,
-    encode_command,
-    join_batch,
 )
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_command, join_batch
 from holdfast_proto.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
 
 from .fake_endpoint import FakeEndpoint

@@ -24,11 +24,9 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
     TakeLimit,
     TimerFired,
-    encode_batch,
-    encode_command,
-    join_batch,
 )
 from holdfast_partition_processor.model.flow import Use
+from holdfast_partition_processor.model.log_encoding import encode_batch, encode_command, join_batch
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, loop_iterations, output

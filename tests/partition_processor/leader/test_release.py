@@ -13,9 +13,8 @@ from holdfast_partition_processor.model.command import (
     ResolvedCall,
     StoredFrame,
     Target,
-    decode_batch,
-    encode_batch,
 )
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.store_file import inspect_copy

@@ -19,8 +19,8 @@ from holdfast_partition_processor.model.command import (
     Service,
     ServiceType,
     TimerFired,
-    encode_batch,
 )
+from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.model.tables import sortable_id
 from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, loop_iterations, output
 from tests.partition_processor.leader.fixture import Fixture

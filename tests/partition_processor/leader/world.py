@@ -28,9 +28,9 @@ from holdfast_partition_processor.model.command import (
     Retry,
     StoredFrame,
     Target,
-    decode_batch,
 )
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
+from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.write_back import WriteBackOptions

@@ -37,6 +37,7 @@ from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
@@ -96,7 +97,7 @@ class World:
     def _apply(self, commands: list[c.Command]) -> Iterable[str]:
         before = read_all(self._storage)
         self._index += 1
-        batch = c.decode_batch(c.encode_batch(self._now_ms, commands))
+        batch = decode_batch(encode_batch(self._now_ms, commands))
         actions = self._machine.apply(self._index, batch)
         after = read_all(self._storage)
         self._name_callees(after)

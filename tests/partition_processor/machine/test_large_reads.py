@@ -7,6 +7,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
@@ -24,8 +25,8 @@ class Partition:
 
     def apply(self, *commands):
         self._index += 1
-        payload = c.encode_batch(1_000 + self._index, list(commands), self._version)
-        return self._machine.apply(self._index, c.decode_batch(payload))
+        payload = encode_batch(1_000 + self._index, list(commands), self._version)
+        return self._machine.apply(self._index, decode_batch(payload))
 
     def run(self, *frames, retention_ms=1_000):
         self.apply(c.Invoke(ID, CART, b"", journal_retention_ms=retention_ms))

@@ -21,6 +21,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import endpoint_pb2 as ep
@@ -55,9 +56,9 @@ class Partition:
     def apply(self, now_ms: int, commands: list[c.Command]) -> list[a.Action]:
         self.index += 1
         self.log.append((now_ms, commands))
-        payload = c.encode_batch(now_ms, commands)
-        actions = self._leader.apply(self.index, c.decode_batch(payload))
-        assert self._follower.apply(self.index, c.decode_batch(payload)) == actions
+        payload = encode_batch(now_ms, commands)
+        actions = self._leader.apply(self.index, decode_batch(payload))
+        assert self._follower.apply(self.index, decode_batch(payload)) == actions
         return actions
 
 
@@ -456,6 +457,6 @@ def test_duplicate_messages_change_nothing(seed: int) -> None:
         for index, (now_ms, commands) in enumerate(partition.log, 1):
             again = rng.sample(delivered, min(len(delivered), 3))
             batch = c.Batch(c.FORMAT_VERSION, now_ms, (*again, *commands, *again))
-            machine.apply(index, c.decode_batch(c.encode_batch(batch.now_ms, list(batch.commands))))
+            machine.apply(index, decode_batch(encode_batch(batch.now_ms, list(batch.commands))))
             delivered += [command for command in commands if isinstance(command, c.Ingest)]
         assert digest(storage) == digest(partition.storage)

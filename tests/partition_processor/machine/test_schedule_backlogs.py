@@ -12,6 +12,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.ids import schedule_id
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 
@@ -45,7 +46,7 @@ class Partition:
 
     def apply(self, command: c.Command) -> None:
         self._index += 1
-        actions = self._machine.apply(self._index, c.decode_batch(c.encode_batch(self.now_ms, [command], self._format)))
+        actions = self._machine.apply(self._index, decode_batch(encode_batch(self.now_ms, [command], self._format)))
         self.changes += [action for action in actions if isinstance(action, ScheduleChanged)]
         self.cancelled |= self.row.takes_over
         if self.row.started > len(self.ran):

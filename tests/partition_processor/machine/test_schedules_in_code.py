@@ -8,6 +8,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Ship
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 
 PARTITIONS = 3
@@ -24,7 +25,7 @@ class Partitions:
 
     def apply(self, command: c.Command, partition: int = 0) -> None:
         self._index += 1
-        batch = c.decode_batch(c.encode_batch(self._index * 1_000, [command]))
+        batch = decode_batch(encode_batch(self._index * 1_000, [command]))
         for action in self._machines[partition].apply(self._index, batch):
             if isinstance(action, Ship):
                 self.apply(c.Ingest(partition, action.sequence, action.message), action.target)

@@ -13,6 +13,7 @@ from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
@@ -262,8 +263,8 @@ def test_any_log_applies_without_error_and_identically_on_two_replicas(
     replicas = [MemoryStorage(), MemoryStorage()]
     machines = [StateMachine(storage, 0, 2) for storage in replicas]
     for index, (now_ms, batch) in enumerate(log, 1):
-        payload = c.encode_batch(now_ms, batch)
-        first, second = (machine.apply(index, c.decode_batch(payload)) for machine in machines)
+        payload = encode_batch(now_ms, batch)
+        first, second = (machine.apply(index, decode_batch(payload)) for machine in machines)
         assert first == second
     assert digest(replicas[0]) == digest(replicas[1])
     for table in t.ALL_TABLES:

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.leader.processor import PartitionStopped, ProcessorOptions
-from holdfast_partition_processor.model.command import encode_batch
+from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.tables.memory_store import digest
 from holdfast_partition_processor.tables.store import LmdbStore, StoreError, StoreFailed, StoreFull, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions

@@ -109,7 +109,7 @@ def recover(
 def _reporting_errors() -> Iterator[None]:
     from holdfast_cluster.recovery.survivors import RecoveryRefused
     from holdfast_log.types import LogError
-    from holdfast_partition_processor.model.command import UnknownCommand
+    from holdfast_partition_processor.model.log_encoding import UnknownCommand
     from holdfast_partition_processor.tables.errors import StoreError
 
     try:

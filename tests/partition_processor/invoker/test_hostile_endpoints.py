@@ -25,9 +25,11 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto import session
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.grpc_wire import MESSAGE_BYTES_MAX
+from holdfast_proto.session import MIB
 
 from .conftest import INPUT, NOW_MS, SETTINGS, Bench, deployment
 from .fake_endpoint import Connection, FakeEndpoint, Seen, end, error, frame, output, propose, run
@@ -355,10 +357,13 @@ async def test_a_large_output_is_accepted_and_an_oversized_one_is_refused(bench:
     assert len(bench.endpoint.connections) == 1
 
 
-async def test_ignoring_flow_control_fails_only_that_stream(bench: Bench) -> None:
+async def test_ignoring_flow_control_fails_only_that_stream(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Exceeding the real overdraft takes 80 MiB, which a busy machine can't transfer within the bench's deadline.
+    monkeypatch.setattr(session, "OVERDRAFT_BYTES_MAX", MIB)
+
     async def floods(connection: Connection, seen: Seen) -> None:
-        for number in range(1, 10):
-            await connection.send((seen.id, run(number) + propose(number, b"x" * 16 * 1024 * 1024)))
+        for number in range(1, 12):  # The stream's window is 8 MiB. The last pieces arrive after the reset.
+            await connection.send((seen.id, run(number) + propose(number, b"x" * MIB)))
 
     bench.endpoint.scripts["bad"] = floods
     row = bench.row("bad")

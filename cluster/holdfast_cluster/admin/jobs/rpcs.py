@@ -27,7 +27,7 @@ from holdfast_cluster.admin.jobs.store import JobStore, unknown_job
 from holdfast_cluster.admin.jobs.supervisor import JobSupervisor
 from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
-from holdfast_cluster.admin.operations import operation
+from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, NotUpgraded, Unavailable
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
@@ -57,10 +57,6 @@ class _Create(msgspec.Struct, frozen=True, tag=True):
 class _Cancel(msgspec.Struct, frozen=True, tag=True):
     id: str
     caller: str
-
-
-def _catalog(_: object, request: object) -> int:
-    return CATALOG_PARTITION
 
 
 def _is_visible(job: pb.Job, caller: Caller) -> bool:
@@ -141,12 +137,12 @@ class JobRpcs:
         )
         return await self._change_job(_Create(job, await _decode_ids(named)))
 
-    @operation(Permission.READ, restriction=_own_jobs, leader_of=_catalog, rest="GET /jobs")
+    @operation(Permission.READ, restriction=_own_jobs, leader_of=catalog_partition, rest="GET /jobs")
     async def ListJobs(self, request: pb.ListJobsRequest) -> pb.ListJobsResponse:
         """List the jobs, the newest first."""
         return pb.ListJobsResponse(jobs=map(job_message, self._job_store.newest_first()[: request.limit or None]))
 
-    @operation(Permission.READ, restriction=_own_job, leader_of=_catalog, rest="GET /jobs/{id}")
+    @operation(Permission.READ, restriction=_own_job, leader_of=catalog_partition, rest="GET /jobs/{id}")
     async def GetJob(self, request: pb.JobRequest) -> pb.Job:
         """Return a job with its progress."""
         return job_message(self._job_store.get(request.id))

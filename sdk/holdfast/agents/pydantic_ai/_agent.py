@@ -27,6 +27,7 @@ from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._options import AgentOptions, check_options
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
+from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.pydantic_ai._model_lifetime import guard_models
 from holdfast.agents.pydantic_ai._timestamps import stabilize
@@ -68,9 +69,22 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         super().__init__(agent)
         self._options = options
 
-    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
+    async def run_turn(
+        self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **arguments: Any
+    ) -> TurnResult:
         """Run one turn of a conversation; see `TurnRunner`."""
-        return await _Turns(self, lambda _: {}).run_turn(ctx, history, message, approve)
+        if history:  # It may lack the first turn, which holds the system prompt.
+            arguments["capabilities"] = [ReinjectSystemPrompt(id=None), *arguments.get("capabilities", ())]
+        messages = ModelMessagesTypeAdapter.validate_json(to_json(history))
+        token = _APPROVER.set(approve)
+        try:
+            result: Any = await self.run(message, message_history=messages, **arguments)
+        finally:
+            _APPROVER.reset(token)
+        if isinstance(result.output, DeferredToolRequests):
+            names = ", ".join(call.tool_name for call in result.output.calls)
+            raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
+        return TurnResult(to_jsonable_python(result.output), from_json(result.new_messages_json()))
 
     def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
         """Return a runner for a conversation that passes further arguments to ``run``::
@@ -79,7 +93,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
 
         ``arguments`` is handler code, and receives the context of the turn.
         """
-        return _Turns(self, arguments)
+        return TurnsWithArguments(self.run_turn, arguments)
 
     @asynccontextmanager
     async def _iter(self, *args: Any, **kwargs: Any) -> AsyncGenerator[AgentRun[AgentDepsT, Any]]:
@@ -139,29 +153,6 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         run_sync = _run_sync
         run_stream_sync = _run_stream_sync
         compact_history = AbstractAgent.compact_history  # The wrapper's own method would bypass `iter`.
-
-
-class _Turns:
-    """The `TurnRunner` of an agent."""
-
-    def __init__(self, agent: DurableAgent[Any, Any], arguments: Callable[[Any], Mapping[str, Any]]) -> None:
-        self._agent = agent
-        self._arguments = arguments
-
-    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
-        arguments = dict(self._arguments(ctx))
-        if history:  # It may lack the first turn, which holds the system prompt.
-            arguments["capabilities"] = [ReinjectSystemPrompt(id=None), *arguments.get("capabilities", ())]
-        messages = ModelMessagesTypeAdapter.validate_json(to_json(history))
-        token = _APPROVER.set(approve)
-        try:
-            result: Any = await self._agent.run(message, message_history=messages, **arguments)
-        finally:
-            _APPROVER.reset(token)
-        if isinstance(result.output, DeferredToolRequests):
-            names = ", ".join(call.tool_name for call in result.output.calls)
-            raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
-        return TurnResult(to_jsonable_python(result.output), from_json(result.new_messages_json()))
 
 
 def _refuse_in_handler(method: str, replacement: str) -> None:

@@ -15,6 +15,7 @@ import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -69,10 +70,8 @@ def as_current_task(task: asyncio.Task[Any]) -> Generator[None]:
         _leave_task(task.get_loop(), task)
 
 
-def awaited_future(task: Any) -> asyncio.Future[Any] | None:
-    """Return the future that a task is blocked on."""
-    future: asyncio.Future[Any] | None = task._fut_waiter
-    return future
+awaited_future: Callable[[asyncio.Task[Any]], asyncio.Future[Any] | None] = attrgetter("_fut_waiter")
+"""Return the future that a task is blocked on."""
 
 
 def has_callbacks(future: asyncio.Future[Any]) -> bool:

@@ -26,6 +26,8 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from itertools import chain, compress
+from operator import eq
 from typing import Protocol
 
 import msgspec
@@ -342,8 +344,6 @@ class Session(Flow):
         self._queue: deque[SessionStream] = deque()  # Streams that have a backlog and stream credit.
         self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
-        self.outgoing_bytes = 0
-        """The size of the pieces that wait for `take`."""
         self._hello: ep.Hello | None = ep.Hello(
             session_version=SESSION_VERSION,
             stream_credit_bytes=own.stream_credit_bytes,
@@ -398,15 +398,19 @@ class Session(Flow):
     # ------------------------------------------------------------ outgoing
 
     def put(self, id: int, frames: bytes) -> None:
-        ids, size = self._ids, len(frames)
+        ids = self._ids
         if not ids:
             self.wake()
         ids.append(id)
         self._frames.append(frames)
-        self.outgoing_bytes += size
-        self.credit -= size
+        self.credit -= len(frames)
         if len(ids) == PIECES_MAX:  # Only once, because flushing again is useless while the connection is blocked.
             self.flush_now()
+
+    @property
+    def has_outgoing(self) -> bool:
+        """Whether pieces wait for `take`."""
+        return bool(self._ids)
 
     def send_drain(self) -> None:
         """As a worker, ask the node to open no more attempts. As a node, confirm that none follows."""
@@ -431,7 +435,7 @@ class Session(Flow):
         if not ids and hello is None:
             return None
         self._hello = None
-        size = self.outgoing_bytes
+        size = sum(map(len, frames))
         if size > FLUSH_BYTES_MAX:
             size = count = 0
             for id, piece in zip(ids, frames, strict=True):
@@ -441,10 +445,9 @@ class Session(Flow):
                 size += len(piece)
                 count += 1
             self._ids, self._frames = ids[count:], frames[count:]
-            self.outgoing_bytes -= size
             ids, frames = ids[:count], frames[:count]
         else:
-            self._ids, self._frames, self.outgoing_bytes = [], [], 0
+            self._ids, self._frames = [], []
         if hello is None and size > JOINED_PIECE_BYTES * len(ids):
             return _join_flush(ids, frames)
         return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello).SerializeToString()
@@ -550,19 +553,15 @@ def _join_flush(ids: Sequence[int], frames: Sequence[bytes]) -> bytes:
     """Encode a `SessionFlush` like protobuf, but copy each byte once instead of twice. Adjacent pieces of the same
     stream are merged, which saves the peer from doing it.
     """
-    numbers: list[int] = []
-    parts = [b""]  # The ids come first.
-    previous, size, head = -1, 0, 0
-    for id, piece in zip(ids, frames, strict=True):
-        if id == previous:
-            size += len(piece)
-            parts[head] = _piece_prefix(size)
-        else:
-            previous, size, head = id, len(piece), len(parts)
-            numbers.append(id)
-            parts.append(_piece_prefix(size))
-        parts.append(piece)
-    parts[0] = ep.SessionFlush(stream_ids=numbers).SerializeToString()
+    numbers, sizes = list(ids), list(map(len, frames))
+    prefixes = list(map(_piece_prefix, sizes))
+    continuations = list(compress(range(1, len(ids)), map(eq, ids, ids[1:])))
+    for position in reversed(continuations):
+        sizes[position - 1] += sizes[position]
+        prefixes[position - 1], prefixes[position] = _piece_prefix(sizes[position - 1]), b""
+        del numbers[position]
+    parts = [ep.SessionFlush(stream_ids=numbers).SerializeToString()]
+    parts += chain.from_iterable(zip(prefixes, frames, strict=True))
     return b"".join(parts)
 
 

@@ -87,7 +87,21 @@ class JsonSerde(Generic[T]):
             )
 
     def serialize(self, value: T) -> bytes:
-        data = _encode(value if self._plain is None or type(value) is self._plain else _coerce(value, self._plain))
+        if self._plain is not None and type(value) is not self._plain:
+            value = _coerce(value, self._plain)
+        try:
+            try:
+                data = _encode(value)
+            except TypeError:  # msgspec can't sort keys that are not strings, such as ints.
+                data = _encode(_to_builtins(value))
+            if data.find(b"null") >= 0 and value is not None:  # `in` takes ten times as long for bytes
+                check_finite(value, _to_json)
+        except InvalidValue:
+            raise
+        except UnicodeEncodeError as error:
+            raise InvalidValue(_surrogate_message(ascii(error.object[error.start])[1:-1])) from None
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise InvalidValue(str(error)) from None
         if self._omitted_fields and _loses_private_field(value, self.deserialize(data)):
             raise InvalidValue(f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}")
         return data
@@ -360,24 +374,7 @@ def _schema_of(type_hint: Any) -> dict[str, Any]:
 ANY: JsonSerde[Any] = JsonSerde(Any)
 _BYTES = BytesSerde()
 _NONE = NoneSerde()
-_ENCODER = msgspec.json.Encoder(enc_hook=_to_json, order="deterministic")
-
-
-def _encode(value: object) -> bytes:
-    try:
-        try:
-            data = _ENCODER.encode(value)
-        except TypeError:  # msgspec can't sort keys that are not strings, such as ints.
-            data = _ENCODER.encode(_to_builtins(value))
-        if data.find(b"null") >= 0 and value is not None:  # `in` takes ten times as long for bytes
-            check_finite(value, _to_json)
-        return data
-    except InvalidValue:
-        raise
-    except UnicodeEncodeError as error:
-        raise InvalidValue(_surrogate_message(ascii(error.object[error.start])[1:-1])) from None
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise InvalidValue(str(error)) from None
+_encode = msgspec.json.Encoder(enc_hook=_to_json, order="deterministic").encode
 
 
 def _to_builtins(value: object) -> Any:

@@ -25,25 +25,19 @@ import json
 from collections.abc import Sequence
 from enum import Enum, auto
 from threading import Lock
-from typing import Any, Protocol
+from typing import Protocol
 
 from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.context import HandlerContext
-from holdfast._handler.diagnostics.failure import (
-    describe_next_action,
-    error_message,
-    final_cause,
-    raised_at,
-    with_advice,
-)
+from holdfast._handler.diagnostics.failure import describe_next_action, error_message, with_advice
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.input_output import decode_arguments, issue_output
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError
-from holdfast._handler.journal.signals import SignalIds, awaiting_frame
+from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.loop import enter_handlers, exit_handlers
@@ -55,9 +49,8 @@ from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values import wire
 from holdfast.codec import CodecFailed
-from holdfast.errors import Cancelled, InvalidValue, RetryableError, TerminalError
+from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import limit_metadata
 from holdfast_proto import endpoint_pb2 as ep
@@ -79,9 +72,9 @@ ACK_FEATURES = 3
 STEP_EXTENSION_FEATURES = 4
 """From this level on, a node can store a step's start, progress, weight and details."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
-_START, _INPUT, _OUTPUT = MessageType.START, MessageType.INPUT, MessageType.OUTPUT
+_START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CONFIRM
 _EXCLUSIVE = HandlerType.EXCLUSIVE
-_STEP_ACK = MessageType.PROPOSE_RUN_COMPLETION_ACK
+_STEP_ACK, _CALLEE_ID = MessageType.PROPOSE_RUN_COMPLETION_ACK, MessageType.CALL_INVOCATION_ID_COMPLETION
 KNOWN_ENTRIES_MAX = 10_000_000
 SUSPEND_GRACE_MS = 5_000
 """After a request to suspend, an attempt that waits only for its steps' results to be recorded may continue for this
@@ -106,9 +99,6 @@ class AttemptSink(Protocol):
         ...
 
 
-PATH_HEADER = "x-restate-ingress-path"
-
-
 class Phase(Enum):
     LOADING = auto()
     RUNNING = auto()
@@ -122,6 +112,7 @@ class Attempt:
     """The state machine of one attempt. All methods are called on the process's event loop."""
 
     __slots__ = (
+        "_async_runner",
         "_context",
         "_definition",
         "_emitter",
@@ -179,6 +170,7 @@ class Attempt:
         self._may_adopt = not is_queued  # until the handler first blocks
         self._emitter: Emitter | None = None  # created with the first item
         self._runner: Runner | None = None
+        self._async_runner: AsyncRunner | None = None  # `_runner`, if the handler is an `async def`
         self._context: HandlerContext | None = None
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
@@ -191,35 +183,41 @@ class Attempt:
 
     # ---------------------------------------------------------------- from the node
 
-    def receive(self, code: int, body: bytes) -> None:
-        """Process a frame. Raises ProtocolError or DecodeError for an invalid or unexpected one, and CodecFailed."""
+    def receive(self, code: int, body: bytes) -> bool:
+        """Process a frame, and return whether it is a reason to `advance`.
+
+        Raises ProtocolError or DecodeError for an invalid or unexpected frame, and CodecFailed.
+        """
         if self._payloads is not None:
             body = self._payloads.decode(code, body)
-        if self.phase is RUNNING:
-            if code == _STEP_ACK:
-                self._journal.acknowledge(body)
-            elif is_notification(code):
-                self._journal.receive(code, body)
-            elif code == MessageType.STEP_LIMIT:
-                if self._steps is not None:
-                    self._steps.admitted(ep.StepLimit.FromString(body).step)
-            elif code == MessageType.CONFIRM:
-                self._is_speculative = False
-            elif code == MessageType.STEP_REPORT:
-                if self._steps is not None:
-                    self._steps.retry(ep.StepReport.FromString(body).step)
-            elif code == MessageType.LIST_ITEMS:
-                self._journal.receive_list_items(body)
-            elif code == MessageType.STEP_START:
-                if self._steps is not None:
-                    self._steps.start_decided(ep.StepStart.FromString(body))
-            elif code == MessageType.STEP_PROGRESS:
-                if self._steps is not None and self._steps.progress is not None:
-                    self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
-            elif code != MessageType.COMMAND_ACK:
-                raise ProtocolError(f"message type 0x{code:04x} after the known entries")
-        elif self.phase is LOADING:
-            self._load(code, body)
+        if self.phase is not RUNNING:
+            if self.phase is LOADING:
+                self._load(code, body)
+        elif code == _STEP_ACK:
+            self._journal.acknowledge(body)
+        elif is_notification(code):
+            notification = self._journal.receive(code, body)
+            # Few handlers await a callee's id. It stays queued, and is delivered ahead of the next notification.
+            return code != _CALLEE_ID or not self.is_passive or self._journal.is_needed(notification.completion_id)
+        elif code == _CONFIRM:
+            self._is_speculative = False
+        elif code == MessageType.STEP_LIMIT:
+            if self._steps is not None:
+                self._steps.admitted(ep.StepLimit.FromString(body).step)
+        elif code == MessageType.STEP_REPORT:
+            if self._steps is not None:
+                self._steps.retry(ep.StepReport.FromString(body).step)
+        elif code == MessageType.LIST_ITEMS:
+            self._journal.receive_list_items(body)
+        elif code == MessageType.STEP_START:
+            if self._steps is not None:
+                self._steps.start_decided(ep.StepStart.FromString(body))
+        elif code == MessageType.STEP_PROGRESS:
+            if self._steps is not None and self._steps.progress is not None:
+                self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
+        elif code != MessageType.COMMAND_ACK:
+            raise ProtocolError(f"message type 0x{code:04x} after the known entries")
+        return True
 
     def inherit(self, state: StateSnapshot) -> None:
         """Let a queued attempt start with the next `advance`, on this state."""
@@ -239,16 +237,16 @@ class Attempt:
 
         Repeating a short stage keeps its code in the CPU caches, which saves a fifth of the time.
         """
-        prepared = [(attempt, runner) for attempt in attempts if (runner := attempt._prepare()) is not None]
+        prepared = [attempt for attempt in attempts if attempt._prepare()]
         if not prepared:
             return
         blocked: list[Attempt] = []
         broken: list[tuple[Attempt, Exception]] = []
         entered = enter_handlers()
         try:
-            for attempt, runner in prepared:
+            for attempt in prepared:
                 try:
-                    if attempt.phase is RUNNING and runner.run():
+                    if attempt._async_runner is not None and attempt._async_runner.run():
                         blocked.append(attempt)
                 except Exception as error:  # noqa: BLE001 - it is reported
                     broken.append((attempt, error))
@@ -259,20 +257,22 @@ class Attempt:
         for attempt in blocked:
             attempt._on_blocked()
 
-    def _prepare(self) -> AsyncRunner | None:
-        """Return the runner of an ``async def`` handler that is ready. A handler in a thread is advanced here."""
+    def _prepare(self) -> bool:
+        """Return whether an ``async def`` handler is ready to run. A handler in a thread is advanced here."""
         if self.phase is not RUNNING or self.is_queued or self._stream.congested:
-            return None
+            return False
         try:
             if self._emitter is not None:
                 self._emitter.flush()
-            if self._runner is None:
-                self._start_handler()
-            elif type(self._runner) is ThreadRunner:
+            if self._async_runner is not None:
+                return True
+            if type(self._runner) is ThreadRunner:
                 self._runner.advance()
+            elif self.phase is RUNNING:  # Sending items fails the attempt if the codec raises.
+                self._start_handler()
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail_unexpectedly(error)
-        return self._runner if type(self._runner) is AsyncRunner else None
+        return self._async_runner is not None
 
     def abort(self, detach: bool = False) -> None:
         """End without sending anything, as the stream is gone. With ``detach``, steps continue for the next attempt."""
@@ -297,6 +297,12 @@ class Attempt:
     def is_blocked(self) -> bool:
         """Whether the handler is waiting, or has not started."""
         return self._runner is None or self._runner.is_blocked
+
+    @property
+    def is_passive(self) -> bool:
+        """Whether the attempt only waits for what its handler awaits. Otherwise any `advance` may suspend it: on the
+        node's request, or to free its thread."""
+        return self._async_runner is not None and self._suspend_by_ms is None
 
     # ---------------------------------------------------------------- starting
 
@@ -345,19 +351,15 @@ class Attempt:
         start, opening = self._start, self._opening
         assert start is not None
         assert opening is not None
-        definition, journal, invocation, environment = (
-            self._definition,
-            self._journal,
-            self._invocation,
-            self._environment,
-        )
+        definition, environment = self._definition, self._environment
+        journal, invocation = self._journal, self._invocation
         if opening.awakeables:
             journal.skip_awakeables(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)
         cancellation = Cancellation(journal)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
-            runner = AsyncRunner(invocation, journal, clock, cancellation, self._must_yield)
+            runner = self._async_runner = AsyncRunner(invocation, journal, clock, cancellation, self._must_yield)
         else:
             runner = ThreadRunner(
                 invocation,
@@ -368,25 +370,20 @@ class Attempt:
                 self._must_yield,
                 definition.function,
             )
-        context = HandlerContext(definition, invocation, journal, runner, clock, environment.clock, cancellation)
-        context.state_sent = (start, opening)
+        context = HandlerContext(
+            definition, invocation, journal, runner, clock, environment.clock, cancellation, (start, opening)
+        )
         if self._inherited is not None:
             context.inherit_state(self._inherited)
-        context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
+        if journal.commands_left:
+            context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
         invocation.active_attempt = self
-        try:
-            if not (invocation.body or journal.has_commands):
-                name = argument_in_url(definition, invocation.raw_headers)
-                if name is not None:  # The parameter would silently get its default.
-                    raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
-            args, kwargs = definition.resolved()[0].decode(invocation.body)
-        except InvalidValue as error:
-            text = f"input of {definition.path} is not valid: {error}"
-            # If commands are recorded, the input was valid before. So the code has changed, and can be fixed.
-            problem = InvalidValue(text) if journal.has_commands else TerminalError(text, code=400)
-            self._finish(Outcome(error=problem))
+        arguments = decode_arguments(definition, invocation, journal)
+        if isinstance(arguments, Outcome):
+            self._finish(arguments)
             return
+        args, kwargs = arguments
         function = definition.function
         args.insert(0, context)
         if definition.interceptors:
@@ -404,54 +401,66 @@ class Attempt:
 
     def _on_blocked(self) -> None:
         """Send the handler's output, once it has consumed all notifications or has ended."""
-        if self.phase is not ENDED:
-            try:
-                self._process_blocked()
-            except Exception as error:  # noqa: BLE001 - it is reported
-                self._fail_unexpectedly(error)
-
-    def _process_blocked(self) -> None:
         journal, context, runner = self._journal, self._context, self._runner
-        assert runner is not None
-        assert context is not None
-        outcome = runner.outcome
-        adopts = self._may_adopt and self._adopt_steps(context)
-        if self._emitter is not None:
-            self._emitter.flush()
-        if outcome is None:
-            journal.check_all_issued(ends=False)
-        if journal.failure is not None:
-            if isinstance(journal.failure, CheckpointTaken):
-                self._end(encode_frame(MessageType.CHECKPOINT, journal.failure.checkpoint.SerializeToString()))
-            else:
-                self.fail(journal.failure)
-            return
-        if outcome is not None:
-            self._finish(outcome)
-            return
-        steps: list[Step] = []
-        if context.new_steps:
-            if self._is_speculative:
-                return  # No step starts before the calls ahead are durable; the confirmation leads here again.
-            # A recorded step that the handler has abandoned since, by a timeout or cancellation, is not restarted.
-            steps = [step for step in context.new_steps if not step.is_settled]
-            context.new_steps = []
-        if journal.out:
-            if steps and not journal.urgent and not adopts:
-                self._hold(journal.take_outgoing())
-            else:
-                self._send(journal.take_outgoing())
-        if steps and self._runner is not None:  # Sending fails the attempt if the codec raises.
-            self._create_steps().start(steps)
-        if adopts and self._steps is not None:
-            self._steps.resume_adopted()
-        if self._suspend_by_ms is not None or runner.should_suspend:
-            self._suspend_if_idle()
-            if self.phase is not RUNNING:
+        if context is None or runner is None:
+            return  # The attempt has ended.
+        try:
+            outcome = runner.outcome
+            adopts = self._may_adopt and self._adopt_steps(context)
+            if self._emitter is not None:
+                self._emitter.flush()
+            if journal.commands_left and outcome is None:
+                journal.check_all_issued(ends=False)
+            if journal.failure is not None:
+                self._stop(journal.failure)
                 return
-        if journal.signals is not None and (awaited := journal.signals.awaited_ids()) != self._reported_signals:
-            self._reported_signals = awaited
-            self._stream.send([awaiting_frame(awaited)])
+            if outcome is not None:
+                self._finish(outcome)
+                return
+            steps: list[Step] = []
+            if context.new_steps:
+                if self._is_speculative:
+                    return  # No step starts before the calls ahead are durable; the confirmation leads here again.
+                # A recorded step that the handler has abandoned since, by a timeout or cancellation, is not restarted.
+                for step in context.new_steps:
+                    if not step.is_settled:
+                        steps.append(step)
+                context.new_steps = []
+            if steps:
+                if journal.urgent or (adopts and journal.out):
+                    self.send_frames(journal.take_outgoing())
+                elif journal.out:
+                    self._hold()
+                if self._runner is not None:  # Sending fails the attempt if the codec raises.
+                    (self._steps or self._create_steps()).start(steps)
+            elif journal.out:
+                if journal.signals is not None and self._suspend_by_ms is None and not runner.should_suspend:
+                    journal.out += self._signals_report(journal.signals)  # The node reads one piece faster than two.
+                self.send_frames(journal.take_outgoing())
+            if adopts and self._steps is not None:
+                self._steps.resume_adopted()
+            if self._suspend_by_ms is not None or runner.should_suspend:
+                self._suspend_if_idle()
+                if self.phase is not RUNNING:
+                    return
+            if journal.signals is not None and (report := self._signals_report(journal.signals)):
+                self._stream.send(report)
+        except Exception as error:  # noqa: BLE001 - it is reported
+            self._fail_unexpectedly(error)
+
+    def _signals_report(self, signals: Signals) -> list[bytes]:
+        """Return the frame that lists the awaited signals, unless the node knows them."""
+        awaited = signals.awaited_ids()
+        if awaited == self._reported_signals:
+            return []
+        self._reported_signals = awaited
+        return [awaiting_frame(awaited)]
+
+    def _stop(self, failure: BaseException) -> None:
+        if isinstance(failure, CheckpointTaken):
+            self._end(encode_frame(MessageType.CHECKPOINT, failure.checkpoint.SerializeToString()))
+        else:
+            self.fail(failure)
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
@@ -465,13 +474,14 @@ class Attempt:
         """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
         assert self._opening is not None
         self._may_adopt = False
-        recorded = self._opening.failed_steps if context.new_steps else ()
-        if recorded:
-            restore_failures(context.new_steps, recorded)
-        if context.new_steps and self._journal.has_commands:
-            for stored in self._opening.step_progress:
-                value = stored.value if self._payloads is None else self._payloads.decode_value(stored.value)
-                notes_of(self._invocation, stored.step).progress = value
+        recorded: Sequence[ep.StepReport] = ()
+        if context.new_steps:
+            if recorded := self._opening.failed_steps:
+                restore_failures(context.new_steps, recorded)
+            if self._journal.has_commands:
+                for stored in self._opening.step_progress:
+                    value = stored.value if self._payloads is None else self._payloads.decode_value(stored.value)
+                    notes_of(self._invocation, stored.step).progress = value
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
             context.new_steps = self._create_steps().adopt(detached, context.new_steps)
@@ -498,20 +508,17 @@ class Attempt:
         with _EMITTER_LOCK:
             if steps.progress is None and self.has_step_extensions:
                 is_confirmed = not opening.request_response
-                steps.progress = ProgressSender(self._send, environment.loop, environment.thread, is_confirmed)
+                steps.progress = ProgressSender(self.send_frames, environment.loop, environment.thread, is_confirmed)
         if self.phase is ENDED:  # This is read last: `_close` may have missed a sender that a thread has just created.
             return None
         if steps.progress is None:
             raise RetryableError(f"cannot record a step's progress {UNTIL_UPGRADED}")
         return steps.progress
 
-    def send_frames(self, frames: list[bytes]) -> None:
-        self._send(frames)
-
     def send_report(self, report: ep.StepReport) -> None:
         if self._emitter is not None:
             self._emitter.flush()
-        self._send([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
+        self.send_frames([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
 
     def step_stopped(self) -> None:
         if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
@@ -521,7 +528,7 @@ class Attempt:
         """Send the result of a step; it reaches the handler once it is recorded."""
         if self._emitter is not None:
             self._emitter.flush()
-        self._send([frame])
+        self.send_frames([frame])
         if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
             self._suspend_if_idle()
 
@@ -543,9 +550,6 @@ class Attempt:
         if self._opening is None or self._opening.features < level:
             raise RetryableError(f"cannot {what} {UNTIL_UPGRADED}")
 
-    def send_items(self, frames: list[bytes]) -> None:
-        self._send(frames)
-
     @property
     def hides_values(self) -> bool:
         return self._payloads is not None
@@ -564,11 +568,11 @@ class Attempt:
             if not self.has_step_extensions:
                 raise RetryableError(f"cannot run a step with a weight or pause_limit {UNTIL_UPGRADED}")
             message.MergeFrom(ep.StepLimit(weight=step.weight, adopted=adopted))
-        self._send([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
+        self.send_frames([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
     def report_thread(self, step: Step) -> None:
         if frames := self._thread_reports([step]):
-            self._send(frames)
+            self.send_frames(frames)
 
     def _thread_reports(self, steps: list[Step]) -> list[bytes]:
         """Return the frames that report the steps' threads as still running, if the node understands them."""
@@ -583,13 +587,14 @@ class Attempt:
         Call this every second from the event loop. A blocked process then sends no heartbeats.
         """
         if self._invocation.logged:
-            self._send([])
+            self.send_frames([])
         if self._journal.known_left and self._journal.delivered > self._replayed:
             self._replayed = self._journal.delivered
             self._stream.send([EXECUTING])
-        if self._steps is not None:
-            self._steps.release_recorded()
-        if self._steps:
+        if self._steps is None:
+            return
+        self._steps.release_recorded()
+        if self._steps.executing:
             stuck = self._environment.steps.stuck
             message = pb.AwaitingOnMessage(executing_side_effects=True, note=stuck) if stuck else None
             self._stream.send(
@@ -598,26 +603,22 @@ class Attempt:
 
     # ---------------------------------------------------------------- to the node
 
-    def _hold(self, frames: list[bytes]) -> None:
-        if self._held:
-            self._held += frames
-        else:
-            self._held = frames
+    def _hold(self) -> None:
+        """Hold the journal's new commands, none of which is urgent."""
+        if not self._held:
             self._environment.held.add(self, self._is_traced)
-
-    def _take_held(self) -> list[bytes]:
-        held, self._held = self._held, []
-        self._environment.held.discard(self)
-        return held
+        self._held += self._journal.out
+        self._journal.out = []
 
     def send_held(self) -> None:
         """Send the held commands, if there are any."""
         if self._held:
-            self._send([])
+            self.send_frames([])
 
-    def _send(self, frames: list[bytes]) -> None:
+    def send_frames(self, frames: list[bytes]) -> None:
         if self._held:
-            frames = self._take_held() + frames
+            frames, self._held = self._held + frames, []
+            self._environment.held.discard(self)
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
         if self._payloads is not None:
@@ -659,75 +660,37 @@ class Attempt:
         starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
         if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
             unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
-            self._send([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
+            self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
             if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
                 self._end(encode_frame(MessageType.HALF_CLOSE, b""))
 
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""
         message = self._journal.suspension()
-        if self._steps:
+        if self._steps is not None and self._steps.executing:
             message.waiting_completions[:] = sorted({*message.waiting_completions, *self._steps.awaiting_retry})
         self._end(encode_frame(MessageType.SUSPENSION, message.SerializeToString()))
 
     # ---------------------------------------------------------------- the handler has ended
 
     def _finish(self, outcome: Outcome) -> None:
-        error = outcome.error
         assert self._context is not None
         unstarted = self._context.new_steps
-        if unstarted and error is None and (names := ", ".join(step.name for step in unstarted if not step.is_settled)):
+        names = ", ".join([step.name for step in unstarted if not step.is_settled]) if unstarted else ""
+        if names and outcome.error is None:
             logger.warning(
                 "%s returned without awaiting %s, so the step did not run. Write %s",
                 self._invocation.path,
                 names,
                 "`await` before ctx.run" if self._definition.is_async else "`.result()` after ctx.run(...)",
             )
-        output: pb.OutputCommandMessage | bytes | None
-        try:
-            output = self._encode_result(outcome.value) if error is None else self._terminal_output(error)
-        except TerminalError as problem:
-            output, error = pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem
-        if output is None:
-            assert error is not None
-            self.fail(error)
+        failure = issue_output(self._definition, self._journal, outcome)
+        if isinstance(failure, BaseException):
+            self.fail(failure)
             return
-        try:
-            self._output(output, error)
-        except TerminalError as problem:  # The output is too large.
-            self._output(pb.OutputCommandMessage(failure=wire.to_failure(problem)), problem)
-
-    def _encode_result(self, value: Any) -> bytes:
-        """Encode the Output command. Raises TerminalError."""
-        definition = self._definition
-        return commands.output(wire.write_value(definition.output, value, f"result of {definition.path}"))
-
-    def _terminal_output(self, error: BaseException) -> pb.OutputCommandMessage | None:
-        """Return the Output command for a terminal error, or None if the error is not terminal."""
-        terminal = final_cause(error)
-        if terminal is None and self._journal.cancel_pending:
-            # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
-            terminal = Cancelled()
-        return None if terminal is None else pb.OutputCommandMessage(failure=wire.to_failure(terminal))
-
-    def _output(self, output: pb.OutputCommandMessage | bytes, error: BaseException | None) -> None:
-        journal = self._journal
-        journal.enter()
-        try:
-            journal.command(_OUTPUT, output, b"" if error is None else raised_at(error))
-        except BaseException as mismatch:
-            if mismatch is not journal.failure:
-                raise
-        finally:
-            journal.leave()
-        journal.check_all_issued(ends=True)
-        if journal.failure is not None:
-            self.fail(journal.failure)
-        else:
-            if self._environment.telemetry is not None:
-                failure = None if isinstance(output, bytes) else output.failure.message
-                self._environment.telemetry.end(self._invocation, failure)
-            self._end(END)
+        if self._environment.telemetry is not None:
+            self._environment.telemetry.end(self._invocation, failure)
+        self._end(END)
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
         """End the attempt with an error. The node then retries, pauses or fails the invocation; see `error_message`."""
@@ -763,8 +726,8 @@ class Attempt:
         if self._emitter is not None:
             frames += self._emitter.take()
         if self._held:
-            frames = self._take_held() + frames
-        if self._steps:
+            frames = self._held + frames
+        if self._steps is not None and self._steps.executing:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
@@ -786,16 +749,11 @@ class Attempt:
         if self._emitter is not None:
             self._emitter.close()
             self._emitter = None
-        self._runner = self._context = self._start = self._opening = self._steps = None
+        self._runner = self._async_runner = self._context = self._start = self._opening = self._steps = None
         if self._held:
-            self._take_held()
+            self._held = []
+            self._environment.held.discard(self)
         if steps is not None:
             steps.close(detach)
         if runner is not None:
             runner.close()
-
-
-def argument_in_url(definition: HandlerDefinition, headers: Sequence[pb.Header]) -> str | None:
-    """Return the name of a handler parameter that an HTTP request put in its query string, which is never read."""
-    urls = [header.value for header in headers if header.key == PATH_HEADER]
-    return definition.resolved()[0].in_query(urls[0]) if urls else None

@@ -42,7 +42,7 @@ class EmitterOwner(Protocol):
         """Call `Emitter.flush` and resume the handler, unless the output is congested."""
         ...
 
-    def send_items(self, frames: list[bytes]) -> None: ...
+    def send_frames(self, frames: list[bytes]) -> None: ...
 
 
 class Emitter:
@@ -129,7 +129,7 @@ class Emitter:
         """Send the pending items."""
         if not self._pending:
             return
-        self.owner.send_items(self.take())
+        self.owner.send_frames(self.take())
 
     def take(self) -> list[bytes]:
         """Remove the pending items, return them as frames, and wake the waiting producers."""

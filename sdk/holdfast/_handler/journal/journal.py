@@ -99,13 +99,13 @@ class Journal:
         "_patches",
         "_position",
         "_recorded",
-        "_recorded_count",
         "_waiting",
         "cancel_requested",
         "cancels",
         "closed",
         "command_bytes_max",
         "command_index",
+        "commands_left",
         "delivered",
         "failure",
         "invocation_id",
@@ -140,7 +140,8 @@ class Journal:
         self.command_index: int = 0
         """Index in the journal of the last command issued, counting the input as 0."""
         self._recorded: list[tuple[int, bytes]] = []
-        self._recorded_count = 0
+        self.commands_left = 0
+        """How many of the recorded commands the handler has not issued again yet."""
         self._position: int = 0  # number of commands issued in this attempt
         self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
         """Notifications that are not delivered yet, in journal order. A pair is an item of `proposed`."""
@@ -163,7 +164,7 @@ class Journal:
         """Take a recorded entry, in journal order, before the handler starts."""
         if is_command(code):
             self._recorded.append((code, body))
-            self._recorded_count += 1
+            self.commands_left += 1
             self._pass_patches()
         else:
             notification = self.receive(code, body)
@@ -184,9 +185,10 @@ class Journal:
     def acknowledge(self, body: bytes) -> None:
         """Queue the result that a ProposeRunCompletionAck stands for. Raises DecodeError and ProtocolError."""
         number = pb.Notification.FromString(body).completion_id  # Both messages have it in field 1.
-        if number not in self.proposed:
-            raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending")
-        self.notifications.append((number, self.proposed.pop(number)))
+        try:
+            self.notifications.append((number, self.proposed.pop(number)))
+        except KeyError:
+            raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending") from None
 
     def receive_list_items(self, body: bytes) -> None:
         """Keep the items in a ListItems frame for the result of their read, which follows. Raises DecodeError."""
@@ -248,8 +250,7 @@ class Journal:
         if self.owner != get_ident() or self.failure is not None or self.closed:
             self.check()
         body = message if isinstance(message, bytes) else message.SerializeToString()
-        position = self._position
-        if position < self._recorded_count:
+        if self.commands_left:
             return self._replay(code, message, body)
         if place is None:
             place = issued_at(depth + 2)
@@ -258,6 +259,7 @@ class Journal:
             raise TerminalError(
                 f"{describe(code, b'')} holds {size} bytes, the limit is {self.command_bytes_max}", code=413
             )
+        position = self._position
         self._position = self.command_index = position + 1
         if position == LONG_JOURNAL_COMMANDS:
             logger.warning(
@@ -275,6 +277,7 @@ class Journal:
         """Return the next recorded command. Raises JournalMismatch if the handler has issued another one."""
         position = self._position
         self._position = self.command_index = position + 1
+        self.commands_left -= 1
         recorded_code, recorded = self._recorded[position]
         as_recorded = recorded_code == code and is_same(recorded, body)
         if not as_recorded and not same(recorded_code, recorded, code, message):
@@ -286,7 +289,7 @@ class Journal:
     def peek(self) -> tuple[int, bytes] | None:
         """Return the type and body of the next recorded command, or None if all have been replayed."""
         self.check()
-        return self._recorded[self._position] if self._position < self._recorded_count else None
+        return self._recorded[self._position] if self.commands_left else None
 
     def wait(self, completion_id: int, waiter: Waiter) -> None:
         self._waiting[completion_id] = waiter
@@ -294,6 +297,11 @@ class Journal:
     def waiter(self, completion_id: int) -> Waiter | None:
         """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
         return self._waiting.get(completion_id)
+
+    def is_needed(self, completion_id: int) -> bool:
+        """Return whether delivering this result may have an effect now, unlike one that the handler does not await."""
+        waiter = self._waiting.get(completion_id)
+        return waiter is None or waiter.awaited or self.cancel_requested
 
     def awakeable(self, waiter: Waiter) -> int:
         """Register a new awakeable, and return the index of the signal that completes it."""
@@ -335,7 +343,7 @@ class Journal:
         self.check()
         known = self._patches.get(change)
         if known is None:
-            known = self._patches[change] = self._position >= self._recorded_count
+            known = self._patches[change] = not self.commands_left
             if known:
                 message = pb.SleepCommandMessage(result_completion_id=self.completion_id(), name=PATCHED + change)
                 self.command(MessageType.SLEEP, message)
@@ -347,7 +355,7 @@ class Journal:
         The code does not have to call `patched` for them, so it can drop the call once no invocation predates the
         change.
         """
-        while self._position < self._recorded_count:
+        while self.commands_left:
             code, body = self._recorded[self._position]
             if code != MessageType.SLEEP or PATCHED.encode() not in body:
                 return
@@ -356,6 +364,7 @@ class Journal:
                 return
             self._patches[name.removeprefix(PATCHED)] = True
             self._position += 1
+            self.commands_left -= 1
             self._next_completion_id += 1
 
     def has_result(self, completion_id: int) -> bool:
@@ -405,7 +414,7 @@ class Journal:
     @property
     def replaying(self) -> bool:
         """Whether an earlier attempt has already passed this point."""
-        return self._position < self._recorded_count or self.known_left > 0
+        return self.commands_left > 0 or self.known_left > 0
 
     @property
     def has_commands(self) -> bool:
@@ -417,7 +426,7 @@ class Journal:
 
         Call this when the handler ends, or blocks after all recorded notifications are delivered.
         """
-        if self._position < self._recorded_count and self.failure is None:
+        if self.commands_left and self.failure is None:
             code, body = self._recorded[self._position]
             does = "ends" if ends else "waits"
             recorded = f"command {self._position + 1}, {describe(code, body)}{format_place(body)}"

@@ -119,13 +119,16 @@ class AsyncRunner:
             self.outcome = Outcome(error=_busy_loop_error(main, busy_loop))
         finally:
             journal.owner = 0
-        if self.outcome is None and not loop.paused:
+        if self.outcome is None:
+            if loop.paused:
+                del main  # as below
+                return False
             if main.done():
                 self.outcome = self._ended(main)
             elif type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
                 self.outcome = Outcome(error=_deadlock_error(main))
         del main  # an error may hold this frame: see InvocationLoop.run
-        return self.outcome is not None or not loop.paused
+        return True
 
     def _cancel(self, main: asyncio.Task[Any]) -> None:
         """Raise Cancelled at the awaited futures.

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Protocol
 
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
@@ -87,6 +88,7 @@ class StepOwner(ActiveAttempt, Protocol):
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
+_AFTER = attrgetter("after")
 
 
 class AttemptSteps:
@@ -96,7 +98,6 @@ class AttemptSteps:
         "_adopted",
         "_backing_off",
         "_detached",
-        "_executing",
         "_executor",
         "_frame_bytes_max",
         "_invocation",
@@ -108,6 +109,7 @@ class AttemptSteps:
         "_unrequested",
         "_value_bytes_max",
         "_waiting_for_others",
+        "executing",
         "progress",
     )  # fmt: skip
 
@@ -128,7 +130,8 @@ class AttemptSteps:
         self._detached.owners[invocation.id] = owner.supersede
         self._frame_bytes_max = frame_bytes_max
         self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
-        self._executing: set[Step] = set()
+        self.executing: set[Step] = set()
+        """The steps that run, or wait to run again."""
         self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
         self._permit_requests: dict[int, Step | None] = {}  # by completion id; None once the permit is granted
         self._unrequested: deque[Step] | None = None  # steps in excess of PERMIT_REQUESTS_MAX
@@ -139,14 +142,10 @@ class AttemptSteps:
         self.progress: ProgressSender | None = None
         """None until a step records progress."""
 
-    def __bool__(self) -> bool:
-        """Return whether a step runs, or waits to run again."""
-        return bool(self._executing)
-
     @property
     def is_idle(self) -> bool:
         """Whether no step runs. Failed steps may be waiting for their retries."""
-        return len(self._executing) == len(self._backing_off)
+        return len(self.executing) == len(self._backing_off)
 
     @property
     def awaiting_permit(self) -> list[int]:
@@ -160,7 +159,7 @@ class AttemptSteps:
         if not waiting:
             return False
         waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
-        return all(step.completion_id in waiting for step in self._executing)
+        return all(step.completion_id in waiting for step in self.executing)
 
     @property
     def awaiting_retry(self) -> list[int]:
@@ -172,11 +171,11 @@ class AttemptSteps:
         reports = {report.step: report for report in recorded if report.due_ms}
         issued = [step for step in issued if not step.is_settled]
         others = [step for step in issued if step.completion_id not in reports]
-        others_run = bool(others or self._executing)
+        others_run = bool(others or self.executing)
         for step in issued:
             if (report := reports.get(step.completion_id)) is not None:
                 step.is_backing_off, step.started_ms = True, self._executor.now_ms()
-                self._executing.add(step)
+                self.executing.add(step)
                 self._backing_off[step.completion_id] = step
                 report.others_run = others_run
                 self._owner.send_report(report)
@@ -197,7 +196,7 @@ class AttemptSteps:
             new = unmatched.pop(step.completion_id)
             step.future, step.command_index, step.on_end = new.future, new.command_index, self._done
             self._invocation.share_log(step.invocation)
-            self._executing.add(step)
+            self.executing.add(step)
         return list(unmatched.values())
 
     def resume_adopted(self) -> None:
@@ -205,7 +204,7 @@ class AttemptSteps:
         if self._adopted and self._owner.node_retries_steps:
             self._owner.send_report(ep.StepReport(resumed=True))
         for step in self._adopted:
-            if step not in self._executing:
+            if step not in self.executing:
                 return  # The failure of another step has ended the attempt.
             notes = _notes(step)
             if notes is not None and notes.progress is not None and self._owner.has_step_extensions:
@@ -226,8 +225,9 @@ class AttemptSteps:
 
     def start(self, steps: list[Step]) -> None:
         self.release_recorded()
-        steps = [step for step in steps if not (step.after and self._must_wait(step))]
-        self._executing.update(steps)
+        if any(map(_AFTER, steps)):
+            steps = [step for step in steps if not (step.after and self._must_wait(step))]
+        self.executing.update(steps)
         for step in steps:
             if step.cancelled:
                 continue  # An earlier step failed immediately and ended the attempt.
@@ -235,10 +235,17 @@ class AttemptSteps:
                 self._owner.retract_items(step)
             self._start(step)
 
-    def _start(self, step: Step) -> None:
-        if step.limit is None or not step.limit.name:
-            self._execute(step)
-        elif len(self._permit_requests) < PERMIT_REQUESTS_MAX:
+    def _start(self, step: Step, has_permit: bool = False) -> None:
+        if step.limit is not None and step.limit.name and not has_permit:
+            self._request_permit(step)
+        elif step.at_most_once:
+            self._request_start(step)
+        else:
+            step.on_end = self._done
+            self._executor.start(step, _deliver)
+
+    def _request_permit(self, step: Step) -> None:
+        if len(self._permit_requests) < PERMIT_REQUESTS_MAX:
             self._permit_requests[step.completion_id] = step
             self._owner.send_limit_request(step, acquire=True)
         elif self._unrequested is None:
@@ -252,14 +259,7 @@ class AttemptSteps:
         if step is not None:
             self._permit_requests[number] = None
             if not step.cancelled:
-                self._execute(step)
-
-    def _execute(self, step: Step) -> None:
-        if step.at_most_once:
-            self._request_start(step)
-            return
-        step.on_end = self._done
-        self._executor.start(step, _deliver)
+                self._start(step, has_permit=True)
 
     def _request_start(self, step: Step) -> None:
         if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
@@ -303,12 +303,12 @@ class AttemptSteps:
 
     def _must_wait(self, step: Step) -> bool:
         """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
-        others = [each for each in self._executing if each.completion_id in step.after]
+        others = [each for each in self.executing if each.completion_id in step.after]
         for other in others:
             other.is_last_attempt = True
             if other.is_backing_off:
                 self._executor.cancel(other)
-                self._executing.discard(other)
+                self.executing.discard(other)
                 self._backing_off.pop(other.completion_id, None)
                 self._release_permit(other)
         if all(other.is_backing_off for other in others):
@@ -317,7 +317,7 @@ class AttemptSteps:
         return True
 
     def _ended(self, step: Step) -> None:
-        self._executing.discard(step)
+        self.executing.discard(step)
         if self._permit_requests:
             self._request_next_permit(step)
         if self._waiting_for_others:
@@ -326,7 +326,7 @@ class AttemptSteps:
 
     def with_running_threads(self) -> list[Step]:
         """Return the steps whose threads would outlive the attempt if it ended now, and were not reported yet."""
-        running = [step for step in self._executing if step.job and step.thread_runs and not step.job.abandoned]
+        running = [step for step in self.executing if step.job and step.thread_runs and not step.job.abandoned]
         return sorted(running, key=lambda step: step.completion_id)
 
     def close(self, detach: bool) -> None:
@@ -336,7 +336,7 @@ class AttemptSteps:
         for step in self._adopted:
             step.invocation.active_attempt = None
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
-        for step in self._executing:
+        for step in self.executing:
             # A step that runs at most once has used up its start even while it waits for a thread.
             is_started = step.has_started or (step.at_most_once and step.on_end is not None)
             if detach and is_started and not step.is_backing_off:
@@ -350,14 +350,11 @@ class AttemptSteps:
         if self.progress is not None:
             self.progress.close()
         self._unrequested = self._starting = None
-        for steps in (
-            self._executing,
-            self._waiting_for_others,
-            self._permit_requests,
-            self._proposed,
-            self._backing_off,
-        ):
-            steps.clear()
+        self.executing.clear()
+        self._waiting_for_others.clear()
+        self._permit_requests.clear()
+        self._proposed.clear()
+        self._backing_off.clear()
 
     @property
     def proposed(self) -> list[int]:
@@ -369,7 +366,8 @@ class AttemptSteps:
         proposed = self._proposed
         while proposed and proposed[0].is_settled:
             step = proposed.popleft()
-            _forget_items(step)
+            if step.invocation.emitted is not None:
+                step.invocation.emitted.pop(step.completion_id, None)
             if step.invocation.notes is not None:
                 step.invocation.notes.pop(step.completion_id, None)
 
@@ -537,7 +535,7 @@ class AttemptSteps:
             failures=step.failures,
             elapsed_ms=self._elapsed_ms(step),
             error=message.SerializeToString(),
-            others_run=len(self._executing) > len(self._backing_off),
+            others_run=len(self.executing) > len(self._backing_off),
         )
         self._owner.send_report(report)
         self._owner.step_stopped()
@@ -557,17 +555,18 @@ class AttemptSteps:
 
     def _report_if_idle(self) -> None:
         """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
-        if len(self._backing_off) < len(self._executing):
+        if len(self._backing_off) < len(self.executing):
             return
         for step in [step for step in self._backing_off.values() if step.is_settled]:
             del self._backing_off[step.completion_id]
             self._ended(step)
-        if self._backing_off and len(self._backing_off) == len(self._executing):
+        if self._backing_off and len(self._backing_off) == len(self.executing):
             self._owner.send_report(ep.StepReport())
 
     def _restart(self, step: Step) -> None:
         step.is_backing_off = step.has_started = step.has_timed_out = False
-        _forget_items(step)
+        if step.invocation.emitted is not None:
+            step.invocation.emitted.pop(step.completion_id, None)
         if (notes := _notes(step)) is not None:
             notes.details, notes.weight = {}, None
         self._owner.retract_items(step)
@@ -576,7 +575,7 @@ class AttemptSteps:
         """Retry for a node that records only failed attempts.
 
         The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
-        if len(self._executing) == 1:
+        if len(self.executing) == 1:
             self._owner.fail(error, step, self._own_delay_ms(step))
             return
         delay_ms = self._own_delay_ms(step)
@@ -636,11 +635,6 @@ def _may_retry(step: Step, elapsed_ms: int) -> bool:
 
 def _notes(step: Step) -> StepNotes | None:
     return None if step.invocation.notes is None else step.invocation.notes.get(step.completion_id)
-
-
-def _forget_items(step: Step) -> None:
-    if step.invocation.emitted is not None:
-        step.invocation.emitted.pop(step.completion_id, None)
 
 
 def _deliver(step: Step, value: Any, error: BaseException | None) -> None:

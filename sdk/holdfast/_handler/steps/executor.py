@@ -97,21 +97,22 @@ class StepExecutor:
     def start(self, step: Step, done: StepDone) -> None:
         if not step.started_ms:
             step.started_ms = self.now_ms()
-        step.is_backing_off = step.has_started = False
-        step.thread = None
         if step.first_context is None:
             step.first_context = step.context.copy()
         else:  # A retry must not see the variables that a failed execution has set.
             step.context = step.first_context.copy()
+            step.is_backing_off = step.has_started = False
+            step.thread = None
         if self.watch is not None:
             done = self.watch.step(step, done)
-        has_local_limit = step.limit is not None and not step.limit.name
-        if step.timeout_seconds is not None or has_local_limit or step.around is not None:
+        if step.timeout_seconds is not None or step.around is not None or (step.limit and not step.limit.name):
             self._run_async(step, self._within_limits(step), done)
-            return
-        if step.is_plain:
+        elif step.is_plain:
             self._execute(step, done)
-            return
+        else:
+            self._execute_with_resources(step, done)
+
+    def _execute_with_resources(self, step: Step, done: StepDone) -> None:
         try:
             needed = needed_by(step.function, step.args, step.kwargs)
         except TypeError as error:  # the arguments do not fit

@@ -8,7 +8,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.executor import step_cancelled
 from holdfast._handler.steps.notes import StepNotes
-from holdfast._handler.steps.step import check_weight
+from holdfast._handler.steps.options import check_weight
 from holdfast._values import wire
 from holdfast.errors import TerminalError, UsageError
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import operator
 from collections.abc import Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from types import FunctionType, MethodType
@@ -24,14 +23,14 @@ from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.resources import needs_resources
-from holdfast._handler.steps.retry_after import from_headers
 from holdfast._handler.threads import Job, describe
 from holdfast._values.hints import result_serde
 from holdfast._values.wire import Decode, validate_name, value_decoder
 from holdfast.context import Future, StepOptions
 from holdfast.errors import UsageError
+from holdfast.handler import Handler, Keyed
 from holdfast.limit import Limit
-from holdfast.retry_policy import RetryPolicy, When, to_ms
+from holdfast.retry_policy import RetryPolicy, When
 from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
@@ -53,22 +52,53 @@ class StepKind(msgspec.Struct, frozen=True):
 
 KINDS_MAX = 10_000
 """Most cached kinds; the cache is cleared when it is full."""
-_kinds: dict[tuple[Callable[..., Any], str | None], StepKind] = {}
+_kinds: dict[tuple[Callable[..., Any], str | None, Any], StepKind] = {}  # by function, name and type
 
 
 def kind_of(function: Any, options: StepOptions) -> StepKind:
-    """Inspect a step's function; ``options`` take precedence. Functions that each call creates anew are not cached."""
-    given, hint = options.get("name"), options.get("type")
+    """Return what follows from a step's function; ``options`` take precedence. Raises UsageError."""
     plain = function.__func__ if type(function) is MethodType else function
-    cached = type(plain) is FunctionType and hint is None and (given is None or type(given) is str)
-    if cached and (kind := _kinds.get((plain, given))) is not None:
-        return kind
+    if type(plain) is not FunctionType:
+        _check_callable(function)
+        return _inspect(function, options)
+    key = (plain, options.get("name"), options.get("type"))
+    try:
+        return _kinds[key]
+    except (KeyError, TypeError):  # An option may be unhashable.
+        pass
+    kind = _inspect(function, options)
+    # Functions that each call creates anew are not cached.
+    if key[2] is None and (key[1] is None or type(key[1]) is str) and "<locals>" not in plain.__qualname__:
+        if len(_kinds) >= KINDS_MAX:
+            _kinds.clear()
+        _kinds[key] = kind
+    return kind
+
+
+def _check_callable(function: Any) -> None:
+    """Raise UsageError for a value that can only have been passed to ``ctx.run`` by mistake."""
+    if not callable(function):
+        remedy = ", as in ctx.run(function, argument), without calling it" if inspect.isawaitable(function) else ""
+        if isinstance(function, str):
+            remedy = f" (a name is an option: ctx.step(name={function!r})(function, argument))"
+        raise UsageError(f"ctx.run takes a function and its arguments{remedy}, not {function!r}, in {caller()}")
+    if isinstance(function, Handler | Keyed):
+        handler = cast("Handler[..., Any] | Keyed[..., Any]", function)
+        key = "[key]" if isinstance(function, Keyed) else ""
+        raise UsageError(
+            f"{handler.definition.path} is a handler, and ctx.run is for functions, in {caller()}: write "
+            f"ctx.call({handler.name}{key}, ...), or ctx.send to continue without its result"
+        )
+
+
+def _inspect(function: Any, options: StepOptions) -> StepKind:
+    given, hint = options.get("name"), options.get("type")
     name = validate_name(describe(function) if given is None else given, "the name of a step", FRAME_BYTES_MAX)
     serde = result_serde(function) if hint is None else as_serde(hint)
     is_async = inspect.iscoroutinefunction(function)
     code = getattr(function, "__code__", None)
     is_unwrapped = code is not None and is_async == bool(code.co_flags & inspect.CO_COROUTINE)
-    kind = StepKind(
+    return StepKind(
         name,
         serde,
         value_decoder(serde, f"the result of step {name!r}"),
@@ -76,17 +106,6 @@ def kind_of(function: Any, options: StepOptions) -> StepKind:
         is_unwrapped and not needs_resources(function),
         pb.RunCommandMessage(name=name).SerializeToString(),
     )
-    if cached and "<locals>" not in plain.__qualname__:
-        if len(_kinds) >= KINDS_MAX:
-            _kinds.clear()
-        _kinds[plain, given] = kind
-    return kind
-
-
-def timeout_of(options: StepOptions) -> float | None:
-    """Return the step's timeout in seconds. Raises TypeError, ValueError."""
-    timeout = options.get("timeout")
-    return None if timeout is None else to_ms(timeout, "timeout") / 1000
 
 
 class Cancellable(Protocol):
@@ -109,11 +128,11 @@ class Step(msgspec.Struct, eq=False):
     context: Context
     future: Future[Any] | None  # None while it is detached
     invocation: Invocation  # as seen by the attempt that created it
+    command_index: int = 0
     retry: RetryPolicy | None = None
     timeout_seconds: float | None = None
     limit: Limit | None = None
     raises: DeclaredExceptions | None = None
-    command_index: int = 0
     failures: int = 0  # number of failed executions so far
     elapsed_ms: int = 0  # from its first execution until `started_ms`
     around: AroundStep | None = None
@@ -164,87 +183,19 @@ def new_step(
     invocation: Invocation,
     completion_id: int,
     future: Future[Any],
+    command_index: int,
 ) -> Step:
-    """Create a step, with a copy of the handler's current context variables."""
+    """Create a step with its retry policy, and a copy of the handler's current context variables."""
+    retry = options.get("retry")
+    if not (retry is None or isinstance(retry, RetryPolicy)):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise TypeError(f"retry must be a RetryPolicy, such as RetryPolicy(max_attempts=3), got {retry!r}")
     context = copy_context()
     # Code in the step reads CURRENT as (invocation, is_handler, completion id), to attribute its logs and items.
     context.run(CURRENT.set, (invocation, False, completion_id))
-    step = Step(
+    return Step(
         completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future,
-        invocation,
+        invocation, command_index, retry,
     )  # fmt: skip
-    if options:
-        step.retry = options.get("retry")
-        if "limit" in options:
-            step.limit = _limit_of(options)
-        if not (step.retry is None or isinstance(step.retry, RetryPolicy)):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TypeError(f"retry must be a RetryPolicy, such as RetryPolicy(max_attempts=3), got {step.retry!r}")
-        if not _RARE_OPTIONS.isdisjoint(options):
-            _set_rare_options(step, options)
-    return step
-
-
-_RARE_OPTIONS = frozenset(("retry_after", "pause_limit", "weight", "at_most_once"))
-WEIGHT_MAX = 1_000_000_000
-"""The largest count of a rate."""
-
-
-def _set_rare_options(step: Step, options: StepOptions) -> None:
-    """Validate `_RARE_OPTIONS`, and store them in the step. Raises UsageError."""
-    retry_after: Any = options.get("retry_after")
-    if retry_after is True:
-        step.retry_after = from_headers
-    elif callable(retry_after) and not (isinstance(retry_after, type) or inspect.iscoroutinefunction(retry_after)):
-        step.retry_after = cast("Callable[[Any], When | None]", retry_after)
-    elif retry_after is not None and retry_after is not False:
-        raise UsageError(f"retry_after must be True or a plain function, got {retry_after!r}, in {caller()}")
-    for name in ("pause_limit", "at_most_once"):
-        if not isinstance(options.get(name), bool | None):
-            raise UsageError(f"{name} must be True or False, got {options.get(name)!r}, in {caller()}")
-    step.pauses_limit, step.at_most_once = bool(options.get("pause_limit")), bool(options.get("at_most_once"))
-    if (weight := options.get("weight")) is not None:
-        step.weight = check_weight(weight, "weight")
-    if (step.weight is not None or step.pauses_limit) and (step.limit is None or not step.limit.name):
-        option = "pause_limit" if step.weight is None else "weight"
-        raise UsageError(
-            f"{option} needs a limit with a name, such as Limit(name='model', rate='300/m'), in {caller()}"
-        )
-    if step.weight is not None and step.limit is not None and step.limit.at_once and not step.limit.rate:
-        raise UsageError(f"weight counts against a rate, but {step.limit!r} has none, in {caller()}")
-    sets_delay = step.retry_after is not None and not step.pauses_limit
-    if step.at_most_once and (step.retry is not None or options.get("retry_if") is not None or sets_delay):
-        raise UsageError(
-            f"a step with at_most_once is never retried, so it takes no retry, retry_if or retry_after, in {caller()}"
-        )
-
-
-def check_weight(weight: Any, what: str) -> int:
-    """Return a weight as an int. Raises UsageError."""
-    try:
-        number = -1 if isinstance(weight, bool) else operator.index(weight)
-    except TypeError:
-        number = -1
-    if not 0 <= number <= WEIGHT_MAX:
-        raise UsageError(f"{what} must be an integer from 0 to {WEIGHT_MAX:,}, got {weight!r}, in {caller()}")
-    return number
-
-
-def _limit_of(options: StepOptions) -> Limit | None:
-    """Return the step's limit. Raises TypeError, to which `failure.with_advice` adds the user's line."""
-    given = options.get("limit")
-    limit = Limit(name=given) if isinstance(given, str) else given
-    if limit is None:
-        return None
-    if not isinstance(limit, Limit):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"the limit of a step must be a Limit or the name of one, got {limit!r}")
-    if not limit.name and (limit.rate or limit.at_once is None):
-        raise TypeError(
-            f"{limit!r} needs a name: an unnamed limit of a step can only cap concurrency in one process, as Limit(5) "
-            "does"
-        )
-    if "{" in limit.name or "}" in limit.name:
-        raise TypeError(f"the braces of {limit.name!r} are not filled in for a step: make it an f-string")
-    return limit
 
 
 StepDone = Callable[[Step, Any, BaseException | None], None]

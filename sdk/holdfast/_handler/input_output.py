@@ -1,0 +1,80 @@
+"""Converts an invocation's input to its handler's arguments, and the handler's outcome to the Output command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast._handler.diagnostics.failure import final_cause, raised_at
+from holdfast._handler.invocation import Invocation
+from holdfast._handler.journal import commands
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.runners.runner import Outcome
+from holdfast._values import wire
+from holdfast.errors import Cancelled, InvalidValue, TerminalError
+from holdfast.handler import HandlerDefinition
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+
+PATH_HEADER = "x-restate-ingress-path"
+_OUTPUT = MessageType.OUTPUT
+
+
+def decode_arguments(
+    definition: HandlerDefinition, invocation: Invocation, journal: Journal
+) -> tuple[list[Any], dict[str, Any]] | Outcome:
+    """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
+    parameters = definition.resolved()[0]
+    try:
+        if not (invocation.body or journal.has_commands):
+            urls = [header.value for header in invocation.raw_headers if header.key == PATH_HEADER]
+            if urls and (name := parameters.in_query(urls[0])) is not None:  # It would silently get its default.
+                raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
+        return parameters.decode(invocation.body)
+    except InvalidValue as error:
+        text = f"input of {definition.path} is not valid: {error}"
+        # If commands are recorded, the input was valid before. So the code has changed, and can be fixed.
+        return Outcome(error=InvalidValue(text) if journal.has_commands else TerminalError(text, code=400))
+
+
+def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outcome) -> str | BaseException | None:
+    """Issue the Output command for a result or a terminal error, and return None or the error's message.
+
+    If the attempt must fail instead, return the reason: an error that is not terminal, or a mismatch with the journal.
+    """
+    error, message = outcome.error, None
+    try:
+        if error is None:
+            content = wire.write_value(definition.resolved()[1], outcome.value, f"result of {definition.path}")
+            _issue(journal, commands.output(content), b"")
+        elif (terminal := final_cause(error)) is not None:
+            message = _issue_failure(journal, terminal, error)
+        elif journal.cancel_pending:
+            # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
+            message = _issue_failure(journal, Cancelled(), error)
+        else:
+            return error
+    except TerminalError as problem:  # The result can't be serialised, or the output is too large.
+        try:
+            message = _issue_failure(journal, problem, problem)
+        except TerminalError as too_large:
+            message = _issue_failure(journal, too_large, too_large)
+    if journal.commands_left:
+        journal.check_all_issued(ends=True)
+    return message if journal.failure is None else journal.failure
+
+
+def _issue_failure(journal: Journal, terminal: TerminalError, raised: BaseException) -> str:
+    failure = wire.to_failure(terminal)
+    _issue(journal, pb.OutputCommandMessage(failure=failure), raised_at(raised))
+    return failure.message
+
+
+def _issue(journal: Journal, output: pb.OutputCommandMessage | bytes, place: bytes) -> None:
+    journal.enter()
+    try:
+        journal.command(_OUTPUT, output, place)
+    except BaseException as mismatch:
+        if mismatch is not journal.failure:
+            raise
+    finally:
+        journal.leave()

@@ -1,0 +1,102 @@
+"""Validates the options of ``ctx.step`` that most steps don't have, and stores them in the step."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+from collections.abc import Callable
+from typing import Any, cast
+
+import msgspec
+
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.steps.at_most_once import failure_decoder
+from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions
+from holdfast._handler.steps.retry_after import from_headers
+from holdfast._handler.steps.step import Step
+from holdfast.context import StepOptions
+from holdfast.errors import UsageError
+from holdfast.limit import Limit
+from holdfast.retry_policy import When, to_ms
+from holdfast_proto import protocol_pb2 as pb
+
+COMMON_OPTIONS = frozenset(("name", "type", "retry"))
+"""A step that has no other options needs neither `failure_options` nor `set_rare_options`."""
+WEIGHT_MAX = 1_000_000_000
+"""The largest count of a rate."""
+
+
+class FailureOptions(msgspec.Struct, frozen=True):
+    """The options that decide how a step fails. They are validated even if its result is recorded."""
+
+    timeout_seconds: float | None
+    raises: DeclaredExceptions | None
+    decode: Callable[[pb.Failure], Exception] | None  # replaces the future's `decode_failure`
+
+
+def failure_options(options: StepOptions) -> FailureOptions:
+    """Validate the options that decide how a step fails. Raises TypeError, ValueError, UsageError."""
+    timeout = options.get("timeout")
+    timeout_seconds = None if timeout is None else to_ms(timeout, "timeout") / 1000
+    raises = declared_exceptions(options) if "raises" in options or "retry_if" in options else None
+    decode = None if raises is None else raises.rebuild
+    return FailureOptions(timeout_seconds, raises, failure_decoder(decode) if options.get("at_most_once") else decode)
+
+
+def set_rare_options(step: Step, options: StepOptions, failures: FailureOptions) -> None:
+    """Validate the options beyond `COMMON_OPTIONS`, and store them in the step. Raises TypeError, UsageError."""
+    step.timeout_seconds, step.raises, step.limit = failures.timeout_seconds, failures.raises, _limit_of(options)
+    retry_after: Any = options.get("retry_after")
+    if retry_after is True:
+        step.retry_after = from_headers
+    elif callable(retry_after) and not (isinstance(retry_after, type) or inspect.iscoroutinefunction(retry_after)):
+        step.retry_after = cast("Callable[[Any], When | None]", retry_after)
+    elif retry_after is not None and retry_after is not False:
+        raise UsageError(f"retry_after must be True or a plain function, got {retry_after!r}, in {caller()}")
+    for name in ("pause_limit", "at_most_once"):
+        if not isinstance(options.get(name), bool | None):
+            raise UsageError(f"{name} must be True or False, got {options.get(name)!r}, in {caller()}")
+    step.pauses_limit, step.at_most_once = bool(options.get("pause_limit")), bool(options.get("at_most_once"))
+    if (weight := options.get("weight")) is not None:
+        step.weight = check_weight(weight, "weight")
+    if (step.weight is not None or step.pauses_limit) and (step.limit is None or not step.limit.name):
+        option = "pause_limit" if step.weight is None else "weight"
+        raise UsageError(
+            f"{option} needs a limit with a name, such as Limit(name='model', rate='300/m'), in {caller()}"
+        )
+    if step.weight is not None and step.limit is not None and step.limit.at_once and not step.limit.rate:
+        raise UsageError(f"weight counts against a rate, but {step.limit!r} has none, in {caller()}")
+    sets_delay = step.retry_after is not None and not step.pauses_limit
+    if step.at_most_once and (step.retry is not None or options.get("retry_if") is not None or sets_delay):
+        raise UsageError(
+            f"a step with at_most_once is never retried, so it takes no retry, retry_if or retry_after, in {caller()}"
+        )
+
+
+def check_weight(weight: Any, what: str) -> int:
+    """Return a weight as an int. Raises UsageError."""
+    try:
+        number = -1 if isinstance(weight, bool) else operator.index(weight)
+    except TypeError:
+        number = -1
+    if not 0 <= number <= WEIGHT_MAX:
+        raise UsageError(f"{what} must be an integer from 0 to {WEIGHT_MAX:,}, got {weight!r}, in {caller()}")
+    return number
+
+
+def _limit_of(options: StepOptions) -> Limit | None:
+    """Return the step's limit. Raises TypeError, to which `failure.with_advice` adds the user's line."""
+    given = options.get("limit")
+    limit = Limit(name=given) if isinstance(given, str) else given
+    if limit is None:
+        return None
+    if not isinstance(limit, Limit):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise TypeError(f"the limit of a step must be a Limit or the name of one, got {limit!r}")
+    if not limit.name and (limit.rate or limit.at_once is None):
+        raise TypeError(
+            f"{limit!r} needs a name: an unnamed limit of a step can only cap concurrency in one process, as Limit(5) "
+            "does"
+        )
+    if "{" in limit.name or "}" in limit.name:
+        raise TypeError(f"the braces of {limit.name!r} are not filled in for a step: make it an f-string")
+    return limit

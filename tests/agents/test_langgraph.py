@@ -640,3 +640,24 @@ async def test_unsupported_arguments_are_refused(value, arguments, message):
     agent = durable(chain(noop, checkpointer=InMemorySaver()))
     with pytest.raises(HandlerFailed, match=message):
         await complete(lambda: agent.ainvoke(value, **arguments))
+
+
+async def test_a_plain_entrypoint_that_a_node_calls_records_its_tasks_as_progress(ran, caplog):
+    @task
+    def charge():
+        ran["charge"] += 1
+        return "charged"
+
+    @entrypoint()
+    def pay(_):
+        return charge().result()
+
+    def node(state):
+        paid = pay.invoke(True)
+        ran["node"] += 1
+        return {"log": [paid, interrupt("Send it?")]}
+
+    agent = durable(chain(node))
+    done = await complete(lambda: agent.ainvoke({"log": []}), [True])
+    assert (done.result, ran) == ({"log": ["charged", True]}, {"charge": 1, "node": 2})
+    assert not [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]

@@ -228,7 +228,7 @@ async def test_a_hand_built_handoff_leads_to_a_durable_agent(server):
 
 
 @pytest.mark.parametrize("on_stream", [None, lambda event: None])
-async def test_an_agent_that_is_a_tool_has_its_own_steps_and_approvals(on_stream, server):
+async def test_an_agent_that_is_a_tool_has_its_own_steps_and_approvals(on_stream, server, caplog):
     booked = []
     inner = server.agent("booker", tools=[booking(booked, needs_approval=True)])
     server.replies = {"go": [Reply(calls=[("delegate", {"input": "Rome"})])], "Rome": [calling(("book", "Rome"))]}
@@ -236,6 +236,7 @@ async def test_an_agent_that_is_a_tool_has_its_own_steps_and_approvals(on_stream
     assert done.result == done.text == "Done: Done: booked Rome"
     assert (done.steps, booked) == (["model", "model", "book", "model", "model"], ["Rome"])
     assert [item.tool for item in done.of(ToolStarted | ToolEnded)] == ["delegate", "book", "book", "delegate"]
+    assert not [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
 
 
 async def test_a_tool_may_run_an_agent_with_the_runs_configuration_in_its_own_step(server):

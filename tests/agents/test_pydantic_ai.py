@@ -24,6 +24,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
 from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Service, TerminalError
+from holdfast._handler.runners.abandoned_generators import _report_once
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.pydantic_ai import durable
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
@@ -557,3 +558,22 @@ async def test_a_turn_continues_a_history_that_lacks_its_start(provider):
     assert await result_of(body) == ["Ada", 4]
     sent = [message["content"] for message in provider.requests[-1].body["messages"] if message["role"] != "assistant"]
     assert sent == ["Plan.", "two", "Ada", "three", "Ada"]
+
+
+async def test_a_failed_tool_causes_no_warning_about_the_frameworks_own_generators(provider, caplog):
+    def book() -> str:
+        raise TerminalError("sold out")
+
+    _report_once.cache_clear()
+    with pytest.raises(TerminalError, match="sold out"):
+        await result_of(asking(durable(Agent(provider.calling([("book", {})]), tools=[book]))))
+    assert "async generator" not in caplog.text
+
+
+async def test_a_prompt_that_can_not_be_encoded_is_not_retried(provider):
+    def find() -> str:
+        return b"caf\xe9".decode(errors="surrogateescape")  # As `os.listdir` returns such a file name.
+
+    with pytest.raises(TerminalError, match="lone surrogate") as raised:
+        await result_of(asking(durable(Agent(provider.calling([("find", {})]), tools=[find]))))
+    assert raised.value.code == 422

@@ -23,7 +23,7 @@ from holdfast_cluster.ingress import payloads
 from holdfast_cluster.ingress.ingestion import IngestStream
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRequest
-from holdfast_cluster.ingress.stream_reading import read_stream
+from holdfast_cluster.ingress.stream_reading import StreamPages
 from holdfast_cluster.ingress.stream_urls import StreamUrls
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, TimedOut, Unregistered, bad_request
 from holdfast_cluster.routing.messages import Want
@@ -129,7 +129,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     ) -> None:
         try:
             invocation_id = _invocation_id(self._ingress, request.invocation)
-            async for page in read_stream(self._ingress, invocation_id, request.offset, grpc_caller()):
+            async for page in StreamPages(self._ingress, invocation_id, request.offset, grpc_caller()):
                 parts = [pb.StreamPart(offset=part.offset, index=part.index, items=part.values) for part in page.parts]
                 ended = page.result
                 result = None if ended is None else _response(invocation_id, ended.value, ended.failure)

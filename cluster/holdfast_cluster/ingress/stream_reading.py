@@ -53,22 +53,34 @@ class _Page(IngressRequest):
             self.future.set_exception(error)
 
 
-async def read_stream(ingress: Ingress, invocation_id: bytes, offset: int, caller: Caller) -> AsyncIterator[StreamRead]:
-    """Yield the stream's pages; the last one has the result. Nothing is held between pages. Raises IngressError."""
-    while True:
-        page = _Page(ingress)
-        ingress.read_stream(page, invocation_id, offset, caller)
-        try:
-            answer = await page.future
-        except TimedOut:
-            continue  # a handler may be silent for days
-        finally:
-            if not page.settled:
-                page.abandon()
-        yield answer
-        if answer.result is not None:
-            return
-        offset, caller = answer.next, ANYONE  # The first page has shown that the caller may read this stream.
+class StreamPages(AsyncIterator[StreamRead]):
+    """The pages of a stream; the last one has the result. Nothing is held between pages. Raises IngressError.
+
+    It is not a generator, because asyncio would try to close one that still waits when a test's node is killed.
+    """
+
+    def __init__(self, ingress: Ingress, invocation_id: bytes, offset: int, caller: Caller) -> None:
+        self._ingress = ingress
+        self._id = invocation_id
+        self._offset = offset
+        self._caller = caller
+        self._has_ended = False
+
+    async def __anext__(self) -> StreamRead:
+        while not self._has_ended:
+            page = _Page(self._ingress)
+            self._ingress.read_stream(page, self._id, self._offset, self._caller)
+            try:
+                answer = await page.future
+            except TimedOut:
+                continue  # a handler may be silent for days
+            finally:
+                if not page.settled:
+                    page.abandon()
+            self._offset, self._has_ended = answer.next, answer.result is not None
+            self._caller = ANYONE  # The first page has shown that the caller may read this stream.
+            return answer
+        raise StopAsyncIteration
 
 
 # ---------------------------------------------------------------- server-sent events
@@ -96,7 +108,7 @@ class EventStream:
         try:
             caller = await authorize()
             self._set_silence(UNKNOWN_SECONDS_MAX)
-            async for page in read_stream(ingress, self._id, offset, caller):
+            async for page in StreamPages(ingress, self._id, offset, caller):
                 self._write(b"".join(map(_event, page.parts)) + (b"" if page.result is None else _end(page.result)))
                 while not responder.is_writable:
                     drained = self._loop.create_future()

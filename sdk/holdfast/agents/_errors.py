@@ -22,7 +22,14 @@ CLASSES_MAX = 1_000
 
 
 def classify_provider_error(error: Exception) -> Exception:
-    """Return a terminal copy if the provider has refused the request, and otherwise ``error``, which is retried."""
+    """Return a terminal copy if the provider has refused the request, and otherwise ``error``, which is retried.
+
+    A request that has no UTF-8 encoding is terminal too, because each retry would be built from the same journal.
+    """
+    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
+        text = error.object[error.start : error.end]
+        message = f"a prompt or a tool's result can't be sent to the model: it has the lone surrogate {text!a}"
+        return TerminalError(message, code=FRAMEWORK_ERROR_CODE)
     status = None if isinstance(error, TerminalError | RetryableError) else _refusal_status(error)
     return error if status is None else as_terminal(error, status)
 

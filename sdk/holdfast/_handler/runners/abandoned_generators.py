@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import dis
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any
 
+from holdfast._handler.diagnostics.location import is_installed
 from holdfast._sdk_logger import SdkLogger
 
 logger = SdkLogger()
@@ -19,8 +20,13 @@ logger = SdkLogger()
 def report_abandoned(generator: Any) -> None:
     """Warn about a dropped generator that has cleanup code, and leave it open. This is the loop's finalizer hook."""
     frame = generator.ag_frame
-    if frame is not None and _is_in_try_or_with(frame.f_code, frame.f_lasti):
+    if frame is not None and _is_in_try_or_with(frame.f_code, frame.f_lasti) and not _is_internal(frame):
         _report_once(frame.f_code, frame.f_lineno)
+
+
+def _is_internal(frame: FrameType) -> bool:
+    """Return whether this is a library's private generator, which only that library could close."""
+    return frame.f_code.co_name.startswith("_") and is_installed(frame)
 
 
 @lru_cache(maxsize=1_000)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import copy_context
 from typing import Any, cast
 
 from langchain_core.runnables import RunnableConfig
@@ -40,6 +41,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         """Create it in the step. ``content`` is the `dump` of the execution that ended with an interrupt, if any."""
         super().__init__()
         self._loop = asyncio.get_running_loop()
+        self._step_context = copy_context()  # LangGraph stores some writes from threads that lack it.
         self._is_too_large = False
         self._lock = threading.Lock()
         self._checkpoints: dict[str, dict[str, str]] = {}  # by namespace and id, oldest first
@@ -97,7 +99,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
                     del stored[earlier]
                     writes.pop(earlier, None)
             stored[checkpoint["id"]] = text
-        self._loop.call_soon_threadsafe(self._record)
+        self._loop.call_soon_threadsafe(self._record, context=self._step_context)
         return _config(namespace, checkpoint["id"])
 
     def put_writes(
@@ -110,7 +112,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         text = _to_text([write for write in writes if write[0] not in STATUS_CHANNELS])
         with self._lock:
             self._writes.setdefault(namespace, {}).setdefault(checkpoint, {})[task_id] = text
-        self._loop.call_soon_threadsafe(self._record)
+        self._loop.call_soon_threadsafe(self._record, context=self._step_context)
 
     def get_transcript(self, *, config: RunnableConfig, ref: Any) -> Any:
         raise TerminalError(

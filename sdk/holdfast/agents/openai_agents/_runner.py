@@ -19,6 +19,7 @@ from holdfast.agents.openai_agents._internals import AgentRunner, get_default_ag
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._session import StepSession
 from holdfast.agents.openai_agents._tools import json_arguments
+from holdfast.errors import Suspended
 
 _ACTIVE: ContextVar[DurableRunner | None] = ContextVar("holdfast_durable_runner", default=None)
 _KEPT_IN_STATE = ("previous_response_id", "conversation_id")
@@ -126,9 +127,12 @@ class DurableStream:
         self._is_cancelled = True
         self._result.cancel(mode)
 
-    async def stream_events(self) -> AsyncIterator[StreamEvent]:
+    def stream_events(self) -> AsyncIterator[StreamEvent]:
         """Yield the run's events, also on replay, and wait for its approvals. Each text is a single delta, which
         arrives when the model's step ends. Its tokens go to the invocation's stream."""
+        return _Events(self._events())
+
+    async def _events(self) -> AsyncGenerator[StreamEvent]:
         while True:
             async with aclosing(cast("AsyncGenerator[StreamEvent]", self._result.stream_events())) as events:
                 while True:
@@ -142,6 +146,23 @@ class DurableStream:
             with self._runner.running():
                 state = await self._runner.decide(self._result)
                 self._result = self._runner.sdk.run_streamed(self._agent, state, **resumed(self._options))
+
+
+class _Events(AsyncIterator[StreamEvent]):
+    """The events of a run. Unlike a generator, it can be closed while a task of a suspended handler waits in it."""
+
+    def __init__(self, events: AsyncGenerator[StreamEvent]) -> None:
+        self._events = events
+
+    async def __anext__(self) -> StreamEvent:
+        return await anext(self._events)
+
+    async def aclose(self) -> None:
+        try:
+            current_context()
+        except Suspended:  # The handler's loop closes the generator. The SDK would log any exception from here.
+            return
+        await self._events.aclose()
 
 
 def resumed(options: dict[str, Any]) -> dict[str, Any]:

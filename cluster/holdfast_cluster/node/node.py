@@ -164,7 +164,7 @@ class Node:
             self, discover=partial(discover, tls=tls), http=self.http_endpoints, clock_ms=clock_ms
         )
         self.ingress = Ingress(
-            self.router, lambda: self.catalog, clock_ms, _ingress_options(config),
+            self.router, lambda: self.deployments.catalog, clock_ms, _ingress_options(config),
             catch_up=self.deployments.catch_up, tracing=tracing,
         )  # fmt: skip
         tokens = self.security.tokens
@@ -497,8 +497,8 @@ class Node:
             protocol_max=config.protocol_max,
         )
         invoker = Invoker(
-            host, self.sessions, lambda: self.catalog, options, counts=self.attempts, http=self.http_endpoints,
-            spans=self.traces,
+            host, self.sessions, lambda: self.deployments.catalog, options, counts=self.attempts,
+            http=self.http_endpoints, spans=self.traces,
         )  # fmt: skip
         self.invokers[partition] = invoker
         return invoker

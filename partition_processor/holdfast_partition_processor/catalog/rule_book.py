@@ -38,6 +38,8 @@ class RuleBook:
         self.rules = rules
         self.version = rules.version
         self.handlers = dict(rules.handlers)
+        self.limited_handlers: dict[str, bool] = {}
+        """The cached results of `flow_rules.is_limited`, for the paths in `handlers`."""
         self._own_names = {*self.handlers, *(path.partition("/")[0] for path in self.handlers)}
         self._literal_names = {name for names in self.handlers.values() for name in names}
         self._declared = {name: limit for name, limit in rules.declared if PLACEHOLDER not in name}

@@ -19,7 +19,12 @@ from holdfast_partition_processor.endpoints.http.stream import HttpStream, trace
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
-from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, without_metadata
+from holdfast_partition_processor.invoker.protocol_versions import (
+    WITH_ACKS,
+    WITHOUT_METADATA,
+    choose_version,
+    without_metadata,
+)
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation
@@ -253,7 +258,18 @@ def _start_frame(attempt: Attempt, text_id: str, key: str, state: EagerState, no
     return HEADER.pack(_START, 0, len(body)) + body
 
 
-def resolve_handler(row: Invocation, catalog: Catalog) -> ResolvedHandler:
+def resolve(attempt: Attempt, catalog: Catalog, protocol_max: int) -> ResolvedHandler:
+    """Set and return the attempt's handler, and set its protocol version and its pin. Raises CatalogError."""
+    row = attempt.invocation
+    resolved = _handler_of(row, catalog)
+    attempt.protocol = choose_version(row, resolved.deployment, protocol_max)
+    attempt.resolved = resolved
+    is_pinned = row.deployment == resolved.deployment.id and row.protocol == attempt.protocol
+    attempt.pin = "" if is_pinned else resolved.deployment.id
+    return resolved
+
+
+def _handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     """Return the handler that the invocation's next attempt runs. Raises CatalogError."""
     service, handler = row.target.service, row.target.handler
     if not row.deployment:

@@ -37,9 +37,10 @@ def uses_restate_sdk(deployment: Deployment) -> bool:
 
 
 def choose_version(invocation: Invocation, deployment: Deployment, version_max: int) -> int:
-    """Return the protocol version for the invocation's next attempt. Raises CatalogError if there is no common one."""
+    """Return `Attempt.protocol` for the invocation's next attempt. Raises CatalogError if no version is common."""
+    is_restate = uses_restate_sdk(deployment)
     low, high = deployment.min_protocol_version, deployment.max_protocol_version
-    if not uses_restate_sdk(deployment):
+    if not is_restate:
         low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION
     else:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)
@@ -52,7 +53,7 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
         raise CatalogError(
             f"{supported}, this invocation {wanted}" if invocation.commands > 1 else f"{supported}, this node {wanted}"
         )
-    return wanted
+    return wanted if is_restate else 0
 
 
 def without_metadata(frames: bytes) -> bytes:

@@ -15,9 +15,18 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import takewhile
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
-A = TypeVar("A")
+
+class InvocationAction(Protocol):
+    """An action that concerns one invocation."""
+
+    @property
+    def id(self) -> bytes:
+        """The invocation's id."""
+
+
+A = TypeVar("A", bound=InvocationAction)
 
 FREEZE_SECONDS = 30.0
 """The longest time that an interrupted kill delays an invocation. Each wave of a kill renews the freeze."""
@@ -52,12 +61,17 @@ class FrozenInvocations:
     def is_frozen(self, invocation_id: bytes) -> bool:
         return invocation_id in self._held
 
-    def run(self, invocation_id: bytes, carry_out: Callable[[A], None], action: A) -> None:
-        """Carry out an action for an invocation, or hold it back if the invocation is frozen."""
-        if self._held and invocation_id in self._held:
-            self._held[invocation_id].append(partial(carry_out, action))
-        else:
-            carry_out(action)
+    def gate(self, carry_out: Callable[[A], None]) -> Callable[[A], None]:
+        """Return a function that passes an action to ``carry_out``, or holds it back if its invocation is frozen."""
+        held = self._held
+
+        def run(action: A) -> None:
+            if held and action.id in held:
+                held[action.id].append(partial(carry_out, action))
+            else:
+                carry_out(action)
+
+        return run
 
     def discard(self, invocation_id: bytes) -> None:
         """Drop the freeze and the held actions of an invocation that has ended."""

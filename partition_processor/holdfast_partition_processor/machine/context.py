@@ -72,7 +72,8 @@ class ApplyContext:
 
     def send(self, message: Message) -> None:
         """Deliver a message to its partition exactly once."""
-        target = partition_of_id(_recipient(message), self.partitions)
+        recipient = message.sink.caller if isinstance(message, InvocationResponse) else message.id
+        target = partition_of_id(recipient, self.partitions)
         if target == self.partition:
             self.queue.append(message)
             return
@@ -108,8 +109,3 @@ class ApplyContext:
 def is_well_formed(sink: ResponseSink) -> bool:
     """Return whether the sink's numbers fit their stored fields. A log may hold any numbers."""
     return 0 <= sink.completion_id < 1 << 32 and 0 <= sink.notification < 1 << 16
-
-
-def _recipient(message: Message) -> bytes:
-    """Return the id that determines the partition of ``message``."""
-    return message.sink.caller if isinstance(message, InvocationResponse) else message.id

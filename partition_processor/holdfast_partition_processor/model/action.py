@@ -30,6 +30,10 @@ class StartAttempt(msgspec.Struct, frozen=True, gc=False):
     invocation: Invocation
     journal: bytes | None = None
 
+    @property
+    def id(self) -> bytes:
+        return self.invocation.id
+
 
 class AbortAttempt(msgspec.Struct, frozen=True):
     """Close the stream of the invocation's running attempt, if any, and discard the attempt."""

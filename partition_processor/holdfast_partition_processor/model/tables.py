@@ -259,6 +259,9 @@ class Storage(TableReader, Protocol):
     def put(self, table: Table[V], group: bytes, sub: bytes, row: V) -> None:
         """Insert a row, or replace the one with this key."""
 
+    def append_frame(self, group: bytes, index: int, raw: bytes, now_ms: int) -> None:
+        """Insert the JOURNAL row at ``index``, which must not exist. It is cheaper than `put` for the commonest row."""
+
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         """Delete a row, if it exists."""
 

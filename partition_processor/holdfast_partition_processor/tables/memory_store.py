@@ -16,7 +16,15 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from holdfast_partition_processor.model.tables import ALL_TABLES, Storage, Table, TableReader, TablesDigest
+from holdfast_partition_processor.model.tables import (
+    ALL_TABLES,
+    JOURNAL,
+    Frame,
+    Storage,
+    Table,
+    TableReader,
+    TablesDigest,
+)
 from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.errors import StoreError, StoreFailed, StoreFull
 from holdfast_partition_processor.tables.stored_table import Kinds
@@ -44,6 +52,9 @@ class MemoryStorage:
         if found is None:
             found = groups[group] = _Group()
         found.put(sub, row)
+
+    def append_frame(self, group: bytes, index: int, raw: bytes, now_ms: int) -> None:
+        self.put(JOURNAL, group, index.to_bytes(4, "big"), Frame(raw, now_ms))
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         groups = self._tables[table.name]

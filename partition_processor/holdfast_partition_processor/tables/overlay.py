@@ -17,6 +17,7 @@ that are read together, such as one object's state, and its *sub* names and orde
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ from holdfast_partition_processor.model.command import Attach, Deployment, Invoc
 from holdfast_partition_processor.model.flow import FairShare, LimitState
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.stream import EmittedItems, size_of
-from holdfast_partition_processor.model.tables import Expiring, Frame, Lock, Promise, Table
+from holdfast_partition_processor.model.tables import JOURNAL, Expiring, Frame, Lock, Promise, Table
 
 ROW_BYTES = 200
 """The estimated memory of a row besides its payload: key, dictionary entry and object headers."""
@@ -50,25 +51,21 @@ Rows = dict[bytes, Any]
 class Overlay:
     """The changed rows of all tables, with an estimate of the memory that they take."""
 
-    __slots__ = ("_orders", "bytes", "dropped", "last_invocation", "tables")
+    __slots__ = ("_journals", "bytes", "dropped", "last_invocation", "tables")
 
     def __init__(self, tables: tuple[str, ...], last_invocation: bytes) -> None:
-        self.tables: dict[str, dict[bytes, Rows]] = {name: {} for name in tables}
+        self.tables: dict[str, dict[bytes, Rows]] = {name: defaultdict(dict) for name in tables}
+        """The rows by table and group. Indexing adds a missing group, so readers must use ``get``."""
         self.dropped: dict[str, set[bytes]] = {name: set() for name in tables}
         """The deleted groups of each table, whose rows in lower layers are hidden."""
         self.bytes = 0
         self.last_invocation = last_invocation
         """The highest sub of INVOCATIONS in this or a lower layer. New ids mostly sort higher, so need no lookup."""
-        self._orders: dict[str, dict[bytes, _Order]] = {name: {} for name in tables}
-        """By table, the order of each large group that has been scanned."""
+        self._journals = self.tables[JOURNAL.name]
 
     def put(self, table: Table[Any], group: bytes, sub: bytes, row: Any) -> None:
         """Store a row. Each invocation calls this a dozen times, so the common row types are sized inline."""
-        rows = self.tables[table.name].get(group)
-        if rows is None:
-            rows = self.tables[table.name][group] = {}
-        elif len(rows) > SMALL_GROUP_ROWS and (order := self._orders[table.name].get(group)) is not None:
-            order.put(sub, row, is_new=sub not in rows)
+        rows = self.tables[table.name][group]
         kind = type(row)
         if sub in rows:
             before = rows[sub]
@@ -80,8 +77,6 @@ class Overlay:
                 self.bytes += len(row) - len(before)
             elif kind not in _FIXED_SIZE:
                 self.bytes += approximate_bytes(row) - approximate_bytes(before)
-        elif kind is Frame:
-            self.bytes += FRAME_BYTES + len(row.raw)
         elif kind is bytes:
             self.bytes += ROW_BYTES + len(row)
         elif kind is int or row is TOMBSTONE:
@@ -93,6 +88,10 @@ class Overlay:
         else:
             self.bytes += ROW_BYTES + approximate_bytes(row)
         rows[sub] = row
+
+    def append_frame(self, group: bytes, index: int, raw: bytes, now_ms: int) -> None:
+        self._journals[group][index.to_bytes(4, "big")] = Frame(raw, now_ms)
+        self.bytes += FRAME_BYTES + len(raw)
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
         assert not table.is_chunked, "its groups are deleted as a whole"
@@ -106,7 +105,6 @@ class Overlay:
             self.bytes += ROW_BYTES
             dropped.add(group)
         groups[group] = {}
-        self._orders[table.name].pop(group, None)
 
     def is_empty(self) -> bool:
         return not any(self.tables.values())
@@ -125,47 +123,48 @@ class Overlay:
         if len(rows) <= SMALL_GROUP_ROWS:
             keys, first = sorted([sub for sub in rows if sub >= start]), 0
         else:
-            order = self._orders[table].get(group)
-            if order is None:
-                order = self._orders[table][group] = _Order(rows)
-            keys = order.sorted()
+            if type(rows) is not _OrderedRows:
+                rows = self.tables[table][group] = _OrderedRows(rows)
+            keys = rows.sorted()
             first = bisect_left(keys, start)
         return keys[first : first + count], first + count < len(keys)
 
     def live_floor(self, table: str, group: bytes) -> bytes:
         """Return a lower bound for the subs of the group's live rows, in this and all lower layers."""
-        order = self._orders[table].get(group)
-        return b"" if order is None else order.floor
+        rows = self.tables[table].get(group)
+        return rows.floor if type(rows) is _OrderedRows else b""
 
     def raise_live_floor(self, table: str, group: bytes, sub: bytes) -> None:
         """Raise the bound of `live_floor`, after a scan found no live row before ``sub``."""
-        order = self._orders[table].get(group)
-        if order is not None:
-            order.floor = sub
+        rows = self.tables[table].get(group)
+        if type(rows) is _OrderedRows:
+            rows.floor = sub
 
 
-class _Order:
-    """The sorted subs of a large group."""
+class _OrderedRows(Rows):
+    """The rows of a large group that has been scanned. Only such a group pays for keeping its subs sorted."""
 
     __slots__ = ("_keys", "_unsorted", "floor")
 
     def __init__(self, rows: Rows) -> None:
+        super().__init__(rows)
         self.floor = b""
         """See `Overlay.live_floor`. Without it, each read of a queue's head would pass all earlier tombstones."""
         self._keys = sorted(rows)
         self._unsorted: list[bytes] = []  # New subs that are not in `_keys` yet.
 
-    def put(self, sub: bytes, row: Any, is_new: bool) -> None:
+    def __setitem__(self, sub: bytes, row: Any) -> None:
         if row is TOMBSTONE:
             if sub == self.floor:
                 self.floor = sub + b"\x00"  # The next possible sub.
         elif sub < self.floor:
             self.floor = sub
-        if is_new:
+        if sub not in self:
             if not self._unsorted and sub > self._keys[-1]:
                 self._keys.append(sub)
             else:
                 self._unsorted.append(sub)
+        super().__setitem__(sub, row)
 
     def sorted(self) -> list[bytes]:
         if len(self._unsorted) <= SMALL_GROUP_ROWS:

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 from holdfast_partition_processor.leader import frozen as module
 from holdfast_partition_processor.leader.frozen import FrozenInvocations
+
+
+class Action(NamedTuple):
+    id: bytes
+    name: str
 
 
 async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
@@ -14,17 +20,18 @@ async def test_held_actions_run_in_order_when_the_freeze_expires(monkeypatch):
     frozen.freeze([b"a"])
     frozen.freeze([b"b"])
     for invocation_id, action in (b"a", "start"), (b"b", "other"), (b"a", "result"), (b"c", "not frozen"):
-        frozen.run(invocation_id, done.put_nowait, action)
+        frozen.gate(done.put_nowait)(Action(invocation_id, action))
     async with asyncio.timeout(30):
-        assert [await done.get() for _ in range(4)] == ["not frozen", "start", "result", "other"]
+        assert [(await done.get()).name for _ in range(4)] == ["not frozen", "start", "result", "other"]
 
 
 async def test_the_actions_of_a_killed_invocation_do_not_reach_a_later_one_with_its_id():
     frozen, done = FrozenInvocations(), []
     frozen.freeze([b"a"])
-    frozen.run(b"a", done.append, "start of the killed one")
+    run = frozen.gate(done.append)
+    run(Action(b"a", "start of the killed one"))
     frozen.discard(b"a")
-    frozen.run(b"a", done.append, "start of the next one")
+    run(Action(b"a", "start of the next one"))
     frozen.unfreeze([b"a"])
     frozen.close()
-    assert done == ["start of the next one"]
+    assert done == [Action(b"a", "start of the next one")]

@@ -47,7 +47,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.tables import Frame, TimerKind
+from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
@@ -111,7 +111,7 @@ def create(context: ApplyContext, command: Invoke) -> None:
     if command.flow is not None and command.flow.expires_ms > 0 and not runs:
         context.set_timer(_expiry_ms(row), _expiry_timer(row))
     sub = command.id[8:] + command.id[:8]  # `sortable_id`
-    context.storage.put(t.JOURNAL, sub, _INDEX_0, Frame(raw, context.now_ms))
+    context.storage.append_frame(sub, 0, raw, context.now_ms)
     context.storage.put(t.INVOCATIONS, b"", sub, row)
     if runs:
         context.storage.put(t.RUNNING, b"", command.id, b"")
@@ -353,13 +353,13 @@ def finish(
         _drop_pending(context, update)
     if row.list_bytes:
         list_reads.release(context, update)
-    if retention.is_retained(row):
+    if (retention_ms := retention.retention_ms(row)) > 0:
         large_reads.drop_values(context, update)
         update.save(
             context, Status.COMPLETED,
             completed_ms=context.now_ms, failure=failure, sinks=(), waiting=None, next_retry_ms=0,
         )  # fmt: skip
-        retention.retain(context, update, value)
+        retention.retain(context, update, value, retention_ms)
     else:
         if row.status is Status.INVOKED:
             context.storage.delete(t.RUNNING, b"", row.id)

@@ -32,21 +32,17 @@ from holdfast_partition_processor.model.tables import TimerKind
 WORKFLOW_PURGED = Failure(410, "the workflow was purged before this promise was completed")
 
 
-def is_retained(row: Invocation) -> bool:
-    """Return whether any of the invocation's rows remain after it completes."""
-    return retention_ms(row) > 0
-
-
 def retention_ms(row: Invocation) -> int:
     """Return the longest of the invocation's retention periods."""
     stream_ms = 0 if row.stream is None else row.stream.kept_ms
     return max(row.completion_retention_ms, row.journal_retention_ms, stream_ms, 0)
 
 
-def retain(context: ApplyContext, update: InvocationUpdate, value: bytes | None) -> None:
-    """Store the result of an invocation that has just completed, and set the timers that purge its rows."""
+def retain(context: ApplyContext, update: InvocationUpdate, value: bytes | None, longest_ms: int) -> None:
+    """Store the result of an invocation that has just completed, and set the timers that purge its rows.
+
+    ``longest_ms`` is its `retention_ms`."""
     row = update.row
-    longest_ms = retention_ms(row)
     if value is not None:
         context.storage.put(t.OUTPUT, update.sub, b"", value)
     context.set_timer(row.completed_ms + longest_ms, t.timer(TimerKind.PURGE, row.id))

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import STALLED, TRANSITIONS, Invocation, Status
-from holdfast_partition_processor.model.tables import Event, Frame
+from holdfast_partition_processor.model.tables import Event
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER
 
@@ -100,15 +100,18 @@ class InvocationUpdate:
     def append_command(self, context: ApplyContext, code: int, body: bytes) -> None:
         """Append a command frame of message type ``code`` to the journal."""
         raw = HEADER.pack(code, 0, len(body)) + body
-        context.storage.put(t.JOURNAL, self.sub, self.length.to_bytes(4, "big"), Frame(raw, context.now_ms))
+        context.storage.append_frame(self.sub, self.length, raw, context.now_ms)
         self.length += 1
         self.bytes += len(raw)
         self.commands += 1
 
     def complete(self, context: ApplyContext, code: int, completion_id: int, body: bytes) -> None:
         """Append the completion of a command, unless it has one. If a step ran twice, its first result counts."""
-        if not self.is_completed(context, completion_id):
-            self.notify(context, completion_key(completion_id), code, body)
+        if completion_id > self.completed_max:
+            self.completed_max = completion_id
+        elif self.is_completed(context, completion_id):
+            return
+        self._append_notification(context, completion_key(completion_id), code, body)
 
     def is_completed(self, context: ApplyContext, completion_id: int) -> bool:
         """Return whether a completion is stored. SDKs number them upward, so a new id rarely needs a lookup."""
@@ -118,13 +121,16 @@ class InvocationUpdate:
 
     def notify(self, context: ApplyContext, key: bytes, code: int, body: bytes) -> None:
         """Append a notification to the journal, and index it under ``key`` in COMPLETED_COMMANDS."""
+        if len(key) == COMPLETION_KEY_BYTES:
+            self.completed_max = max(self.completed_max, int.from_bytes(key, "big"))
+        self._append_notification(context, key, code, body)
+
+    def _append_notification(self, context: ApplyContext, key: bytes, code: int, body: bytes) -> None:
         raw = HEADER.pack(code, 0, len(body)) + body
-        if len(key) == COMPLETION_KEY_BYTES and (number := int.from_bytes(key, "big")) > self.completed_max:
-            self.completed_max = number
         if not self.unsent:
             self.unsent_index = self.length
         context.storage.put(t.COMPLETED_COMMANDS, self.sub, key, self.length)
-        context.storage.put(t.JOURNAL, self.sub, self.length.to_bytes(4, "big"), Frame(raw, context.now_ms))
+        context.storage.append_frame(self.sub, self.length, raw, context.now_ms)
         self.length += 1
         self.bytes += len(raw)
         self.unsent.append(raw)
@@ -152,12 +158,15 @@ class InvocationUpdate:
         A new attempt is sent the whole journal instead.
         """
         before = self.row
-        has_progressed = self.commands != before.commands
-        if has_progressed and (before.retry_count or before.unreached or before.failed_in_steps):
-            changes = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, **changes}
-        if changes or status is not _INVOKED or before.status is not _INVOKED:
+        progress_ms = before.last_progress_ms
+        if self.commands != before.commands:
+            progress_ms = context.now_ms
+            if before.retry_count or before.unreached or before.failed_in_steps:
+                changes = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, **changes}
+        keeps_running = status is before.status is _INVOKED
+        if changes or not keeps_running:
             self._change_status(context, status, changes)
-        self.row = replace(
+        row = replace(
             before,
             status=status,
             modified_ms=context.now_ms,
@@ -171,17 +180,18 @@ class InvocationUpdate:
             sleeps=self.sleeps,
             stream=self.stream,
             steps=self.steps,
-            last_progress_ms=context.now_ms if has_progressed else before.last_progress_ms,
+            last_progress_ms=progress_ms,
         )
         if changes:  # Most commands have none, and a call with ** takes twice as long.
-            self.row = replace(self.row, **changes)
-        context.storage.put(t.INVOCATIONS, b"", self.sub, self.row)
-        if before.retry_count or self.row.failed_steps or status in STALLED or before.status is _PAUSED:
-            context.actions.append(StallChanged(self.row))
+            row = replace(row, **changes)
+        self.row = row
+        context.storage.put(t.INVOCATIONS, b"", self.sub, row)
+        if before.retry_count or row.failed_steps or status in STALLED or before.status is _PAUSED:
+            context.actions.append(StallChanged(row))
         if self.unsent:
-            if status is before.status is _INVOKED and self.row.attempt == before.attempt:
+            if keeps_running and row.attempt == before.attempt:
                 frames = b"".join(self.unsent)
-                context.actions.append(ForwardNotifications(self.id, before.attempt, frames, self.unsent_index))
+                context.actions.append(ForwardNotifications(self.id, row.attempt, frames, self.unsent_index))
             self.unsent, self.unsent_keys = [], []
 
     def _change_status(self, context: ApplyContext, status: Status, changes: dict[str, Any]) -> None:

@@ -15,11 +15,13 @@ from typing import Any, TypeAlias
 from google.protobuf.message import Message
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import step_failures
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal import large_reads, list_reads
-from holdfast_partition_processor.machine.journal.notification import completion, completion_key, failure_of
+from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
+from holdfast_partition_processor.machine.journal.notification import completion, failure_of
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
+from holdfast_partition_processor.machine.limits import step_permits
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
@@ -49,7 +51,6 @@ from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 LOCAL_CALLS_MAX = 16
 """Calls without a key run in the caller's partition, which is cheapest, up to this completion id. Later calls are
@@ -58,20 +59,7 @@ spread over all partitions, since a handler that makes many may want them to run
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 PROMISE_COMPLETED = Failure(409, "the promise was already completed")
 _PENDING = Promise()
-_RUN_COMPLETION = int(M.RUN_COMPLETION)
-
-
-def apply_command(context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: Any) -> None:
-    """Append and carry out a command whose validated body is ``message``. On InvalidFrame, nothing is stored."""
-    if frame.type in CALLS:
-        resolved = _check_call(context, update, message, frame.resolved)
-        update.append_command(context, frame.type, frame.body)
-        _call(context, update, message, resolved)
-        return
-    update.append_command(context, frame.type, frame.body)
-    effect = _EFFECTS.get(frame.type)
-    if effect is not None:
-        effect(context, update, message)
+_RUN_COMPLETION, _CALLEE_COMPLETION = int(M.RUN_COMPLETION), int(M.CALL_INVOCATION_ID_COMPLETION)
 
 
 def _complete(
@@ -101,8 +89,12 @@ def _output(context: ApplyContext, update: InvocationUpdate, message: pb.OutputC
     update.output_index = update.length - 1
 
 
-def apply_proposal(context: ApplyContext, update: InvocationUpdate, proposal: pb.ProposeRunCompletionMessage) -> None:
-    """Store a step's proposed result as its completion. If the step ran twice, the first stored result counts."""
+def apply_proposal(
+    context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, proposal: pb.ProposeRunCompletionMessage
+) -> None:
+    """Store a step's proposed result as its completion, and forget what the running step has held and recorded.
+
+    If the step ran twice, the first stored result counts."""
     number = proposal.result_completion_id
     if proposal.HasField("failure"):
         outcome = pb.Notification(completion_id=number, failure=proposal.failure).SerializeToString()
@@ -112,6 +104,12 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, proposal: pb
         check_length("ProposeRunCompletion", "the field details", len(details), STEP_DETAILS_BYTES_MAX)
         outcome += pb.Notification(details=details).SerializeToString()
     update.complete(context, _RUN_COMPLETION, number, outcome)
+    if update.steps:
+        step_permits.release(context, update, number)
+    if update.row.failed_steps:
+        step_failures.forget(context, update, number)
+    if update.row.has_step_records:
+        step_records.forget(context, update, number)
 
 
 def sleep(context: ApplyContext, update: InvocationUpdate, message: pb.SleepCommandMessage) -> None:
@@ -236,16 +234,17 @@ def _check_call(
     return resolved
 
 
-def _call(context: ApplyContext, update: InvocationUpdate, message: CallMessage, resolved: ResolvedCall) -> None:
-    """Derive the callee's id, append it to the caller's journal, and send the call."""
+def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: CallMessage) -> None:
+    """Append a call and its callee's id to the journal, and send the call. On InvalidFrame, nothing is stored."""
+    resolved = _check_call(context, update, message, frame.resolved)
+    update.append_command(context, frame.type, frame.body)
     number = message.invocation_id_notification_idx
     fresh = derived_fresh_id(update.id, number, update.row.incarnation)
     if context.format > FIRST_FORMAT and number <= LOCAL_CALLS_MAX:
         fresh = update.id[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
     fresh = colocate_with_limit(fresh, resolved.flow)
     callee = invocation_id_of(resolved.target, _idempotency_key(message, resolved), fresh)
-    notification = callee_notification(number, callee)
-    update.notify(context, completion_key(number), M.CALL_INVOCATION_ID_COMPLETION, notification)
+    update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
     call(context, update, callee, message, resolved)
 
 
@@ -329,7 +328,7 @@ def _complete_awakeable(
 
 Effect: TypeAlias = Callable[[ApplyContext, InvocationUpdate, Any], None]
 
-_EFFECTS: Mapping[int, Effect | None] = {
+COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.OUTPUT: _output,
     M.GET_LAZY_STATE: _get_state,
     M.GET_EAGER_STATE: _get_eager_state,
@@ -350,7 +349,5 @@ _EFFECTS: Mapping[int, Effect | None] = {
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
-    M.SET_ATTRIBUTES: None,  # `effects` applies it before it is appended, because it may be refused.
 }
-"""The effect of each command other than the calls. None means that the command is only recorded for replay."""
-assert {*_EFFECTS, *CALLS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has its effect"
+"""The effect of each command other than the calls, once it is appended. None if it is only recorded for replay."""

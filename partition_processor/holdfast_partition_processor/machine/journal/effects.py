@@ -18,7 +18,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import log_lines, step_records, streams
-from holdfast_partition_processor.machine.journal.commands import apply_command, apply_proposal
+from holdfast_partition_processor.machine.journal.commands import CALLS, COMMAND_EFFECTS, apply_call, apply_proposal
 from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.machine.limits import step_permits
@@ -28,6 +28,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import LastFailure, Status, Waiting
+from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
@@ -57,11 +58,17 @@ def apply_effects(context: ApplyContext, command: c.Effects) -> None:
         return
     try:
         for frame in command.frames:
+            code = frame.type
             if type(frame) is c.ParsedFrame:
                 message = frame.message
             else:
-                message = None if frame.type == _LOG else validate(frame.type, frame.body, update.row.target.type)
-            if _FRAMES.get(frame.type, apply_command)(context, update, frame, message):
+                message = None if code == _LOG else validate(code, frame.body, update.row.target.type)
+            if code in COMMAND_EFFECTS:
+                update.append_command(context, code, frame.body)
+                effect = COMMAND_EFFECTS[code]
+                if effect is not None:
+                    effect(context, update, message)
+            elif _FRAMES[code](context, update, frame, message):
                 return
     except InvalidFrame as error:
         _refuse(context, update, str(error))
@@ -109,18 +116,6 @@ def _checkpoint(context: ApplyContext, update: InvocationUpdate, frame: c.Stored
     return True
 
 
-def _proposal(
-    context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.ProposeRunCompletionMessage
-) -> None:
-    apply_proposal(context, update, message)
-    if update.steps:
-        step_permits.release(context, update, message.result_completion_id)
-    if update.row.failed_steps:
-        step_failures.forget(context, update, message.result_completion_id)
-    if update.row.has_step_records:
-        step_records.forget(context, update, message.result_completion_id)
-
-
 def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
     step_permits.apply_step_limit(context, update, message, None if frame.resolved is None else frame.resolved.flow)
 
@@ -136,7 +131,8 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.END: _end_frame,
     MessageType.SUSPENSION: _suspension,
     MessageType.CHECKPOINT: _checkpoint,
-    MessageType.PROPOSE_RUN_COMPLETION: _proposal,
+    **dict.fromkeys(CALLS, apply_call),
+    MessageType.PROPOSE_RUN_COMPLETION: apply_proposal,
     MessageType.STEP_LIMIT: _step_limit,
     MessageType.SET_ATTRIBUTES: _attributes,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
@@ -152,6 +148,7 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
 }
 """How frames other than plain commands are applied. A function returns True if its frame ends the attempt. If it raises
 InvalidFrame, it has stored nothing of the frame."""
+assert {*_FRAMES, *COMMAND_EFFECTS} == FRAME_FORMATS.keys(), "every frame is applied"
 
 
 def _end(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -9,12 +9,17 @@ A *sub key* is the part of a row's key that follows the invocation's id.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from struct import Struct
+
 from holdfast_partition_processor.model.command import Failure
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import value_prefix, varint
 
 UNKNOWN_FAILURE = 500
 COMPLETION_KEY_BYTES = 4
+completion_key: Callable[[int], bytes] = Struct(">I").pack
+"""Return the sub key of a completion id. The keys of signals start with a letter and have other lengths."""
 _ID_TAG = pb.Notification(completion_id=1).SerializeToString()[:1]
 _VOID = pb.Notification(void=pb.Void()).SerializeToString()
 _VALUE_TAG = pb.Notification(value=pb.Value()).SerializeToString()[:1]
@@ -52,11 +57,6 @@ def key_of(notification: pb.Notification) -> bytes:
             return named_signal_key(notification.signal_name)
         case _:
             return completion_key(notification.completion_id)
-
-
-def completion_key(completion_id: int) -> bytes:
-    """Return the sub key of a completion. The keys of signals start with a letter and have other lengths."""
-    return completion_id.to_bytes(COMPLETION_KEY_BYTES, "big")
 
 
 def is_completion(key: bytes) -> bool:

@@ -16,8 +16,9 @@ for keys, and a *limit key* selects a narrower limit within a scope.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
+import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from holdfast_partition_processor.machine.invocation import attributes, suspension
@@ -200,7 +201,7 @@ def _check_scope(name: str, given: str, limit_key: str = "") -> None:
 # ------------------------------------------------------------ all frames
 
 
-class Rule(NamedTuple):
+class Rule(msgspec.Struct, frozen=True):
     """How to validate one type of frame. ``refusal`` is the error for a handler whose type is not in ``handlers``."""
 
     name: str

@@ -90,12 +90,24 @@ def _with_proto_enums(descriptor: Descriptor, document: Any) -> Any:
         return document
 
     def convert(field: Any, value: Any) -> Any:
-        if field is None:
-            return value
         if isinstance(value, list):
             return [convert(field, item) for item in value]
         if field.enum_type is not None and isinstance(value, str):
             return value.upper()
-        return value if field.message_type is None else _with_proto_enums(field.message_type, value)
+        return value if field.message_type is None or _is_map(field) else _with_proto_enums(field.message_type, value)
 
-    return {name: convert(descriptor.fields_by_name.get(name), value) for name, value in document.items()}
+    return {name: convert(_field(descriptor, name, value), value) for name, value in document.items()}
+
+
+def _field(descriptor: Descriptor, name: str, value: Any) -> Any:
+    """Return the field for a member of a JSON object. Raises WrongShape, in terms of the documented JSON."""
+    field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
+    if field is None:
+        raise WrongShape(f"there is no field {name[:80]!r}; expected one of {', '.join(descriptor.fields_by_name)}")
+    if field.is_repeated and isinstance(value, str | int | float):
+        raise WrongShape(f"{name} must be {'an object' if _is_map(field) else 'a list'}")
+    return field
+
+
+def _is_map(field: Any) -> bool:
+    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)

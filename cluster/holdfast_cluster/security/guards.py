@@ -69,7 +69,7 @@ class _HttpGuard(Screening):
         permission = needed if isinstance(needed, Permission) else needed(request)
         caller = request.caller = tokens.admit(given, permission)
         if isinstance(caller, Refusal):
-            raise Refused(*caller.value)
+            raise Refused(caller.value[0], caller.message(permission))
         if caller.services is not None and not self._checks_services:
             raise Refused(403, caller.needs_all_services("this route"))
         if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
@@ -135,7 +135,7 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         given = next((value for name, value in details.invocation_metadata if name == "authorization"), None)
         caller = self._tokens.admit(given if isinstance(given, str) else None, needed)
         if isinstance(caller, Refusal):
-            status, message = _STATUS[caller], caller.value[1]
+            status, message = _STATUS[caller], caller.message(needed)
         elif caller.services is None or needed is Permission.DESCRIBE or details.method in self._checks_services:
             _CALLER.set(caller)
             return handler

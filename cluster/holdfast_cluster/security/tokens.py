@@ -30,7 +30,13 @@ import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
 from holdfast_cluster.security.caller import Caller, matches
-from holdfast_cluster.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES, ROLES_WITHOUT_PAYLOADS, Permission
+from holdfast_cluster.security.permissions import (
+    ROLES,
+    ROLES_THAT_NAME_SERVICES,
+    ROLES_WITHOUT_PAYLOADS,
+    Permission,
+    roles_with,
+)
 from holdfast_proto.text import Unreadable, read
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
@@ -123,6 +129,13 @@ class Refusal(Enum):
     UNKNOWN = (401, "a known token is needed: Authorization: Bearer hf_...")
     EXPIRED = (401, "this token has expired: ask for a new one")
     FORBIDDEN = (403, "the role of this token does not allow that")
+
+    def message(self, needed: Permission) -> str:
+        """Return the message for the sender of a request that requires this permission."""
+        if self is not Refusal.FORBIDDEN:
+            return self.value[1]
+        roles = roles_with(needed)
+        return f"{self.value[1]}; it needs {'the role' if len(roles) == 1 else 'one of the roles'} {', '.join(roles)}"
 
 
 class Tokens:

@@ -159,13 +159,44 @@ class WorkersServicer:
         except EarlierRelease as error:
             await _abort(context, NotUpgraded.status, error.message)
         except AdminError as error:
-            self._audit.failed(caller, REGISTER_WORKER, audited, error.status, error.message)
-            await _abort(context, error.status, error.message)
+            message = error.message
+            if error.status is Refused.status and await self._is_foreign_version(request.version, context):
+                message = (  # The leader's refusal lists the services of that version.
+                    f"version {request.version!r} is registered with other services, which the token {caller!r} may "
+                    "not serve. Give each app and each release a HOLDFAST_VERSION of its own, or leave it unset"
+                )
+            self._audit.failed(caller, REGISTER_WORKER, audited, error.status, message)
+            await _abort(context, error.status, message)
         response = pb.RegisterResponse.FromString(answer)
         if response.created:
             self._audit.done(caller, REGISTER_WORKER, audited)
             await self._audit.flush()
         return response
+
+    async def _is_foreign_version(self, version: str, context: Context) -> bool:
+        """Return whether a version is registered with a service that the call's token does not cover."""
+        if self._tokens is None:
+            return False
+        await self._catch_up(context)
+        deployment = self._node.catalog.by_address(workers.address_of_version(version))
+        return deployment is not None and self._is_foreign(deployment, context)
+
+    def _is_foreign(self, deployment: Deployment, context: Context) -> bool:
+        authorization = _metadata(context).get("authorization", "")
+        services = [service.name for service in deployment.services]
+        return self._tokens is not None and bool(self._tokens.excluded_services(authorization, services))
+
+    async def _catch_up(self, context: Context) -> None:
+        """Wait until this node's catalog is current, or abort the call."""
+        node = self._node
+        if node.router.alone:
+            return
+        caught_up = asyncio.Event()
+        node.deployments.catch_up(caught_up.set)
+        try:
+            await asyncio.wait_for(caught_up.wait(), CATCH_UP_SECONDS_MAX)
+        except TimeoutError:
+            await _abort(context, grpc.StatusCode.UNAVAILABLE, f"{node.name} can't reach the catalog's leader")
 
     async def register_at_leader(self, serialized: bytes) -> bytes:
         """Serve a RegisterRequest as the leader of the catalog's partition. Raises AdminError."""
@@ -199,18 +230,16 @@ class WorkersServicer:
     async def _deployment(self, deployment_id: str, context: Context) -> Deployment:
         """Return a version's deployment, or abort the call if it is unknown or the token may not serve it."""
         node = self._node
-        if deployment_id not in node.catalog.deployments and not node.router.alone:
-            caught_up = asyncio.Event()
-            node.deployments.catch_up(caught_up.set)
-            try:
-                await asyncio.wait_for(caught_up.wait(), CATCH_UP_SECONDS_MAX)
-            except TimeoutError:
-                await _abort(context, grpc.StatusCode.UNAVAILABLE, f"{node.name} can't reach the catalog's leader")
+        if deployment_id not in node.catalog.deployments:
+            await self._catch_up(context)
         deployment = node.catalog.deployments.get(deployment_id)
         if deployment is None or workers.version_at(deployment.address) is None:
             message = f"deployment {deployment_id[:80]!r} is not a registered version of workers"
             await _abort(context, grpc.StatusCode.NOT_FOUND, message)
-        await self._authorize(context, [service.name for service in deployment.services])
+        if self._is_foreign(deployment, context):
+            name = audit.caller_name(_metadata(context).get("authorization"))
+            message = f"the token {name!r} may not serve all services of {deployment.id}"
+            await _abort(context, grpc.StatusCode.PERMISSION_DENIED, message)
         return deployment
 
     async def _authorize(self, context: Context, services: Iterable[str]) -> None:

@@ -239,7 +239,8 @@ async def test_a_request_that_is_unclear_creates_no_job(live):
         (KILL_ORDERS | {"rate": "0/s"}, "rate"),
         (KILL_ORDERS | {"deployment": "latest"}, "deployment applies only"),
         (KILL_ORDERS | {"keep_through": 2}, "keep_through applies only"),
-        (KILL_ORDERS | {"dry_run": True}, "dry_run"),
+        (KILL_ORDERS | {"dry_run": True}, "there is no field 'dry_run'; expected one of action, filter, ids"),
+        ({"action": "kill", "filter": {"where": "attempt = 0"}}, "where must be a list"),
     ]:
         status, error = await live.request("POST", "/jobs", request)
         assert (status in (400, 422), named in error["message"]) == (True, True), (request, error)

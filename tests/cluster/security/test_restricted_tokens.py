@@ -168,7 +168,9 @@ def test_calls_between_owners_show_neither_side_to_the_other(site: Tenants):
         why = f"/invocations/{entered}/why"
         eventually(lambda: len(site.rest("admin", "GET", why).json["invocations"]) == 2, "the callee is explained")
         assert [each["invocation"]["id"] for each in site.rest("gate", "GET", why).json["invocations"]] == [entered]
-        assert cli(site, "gate", "invocations", "why", entered).code == 0
+        explained = cli(site, "gate", "invocations", "why", entered)
+        assert (explained.code, "invocations why" in explained.out) == (0, False), "the token can't follow that advice"
+        assert "belongs to a service that this token does not cover" in explained.out
     finally:  # The other tests compare listings, which must not change meanwhile.
         assert site.rest("admin", "PATCH", f"/invocations/{entered}/kill").status == 200
         ended = f"SELECT id FROM sys_invocation WHERE id = '{callee['id']}' AND status = 'completed'"
@@ -216,6 +218,39 @@ def test_a_deployment_with_other_services_is_shown_without_them_and_cannot_be_re
     resume = f"/invocations/{site.own.invocations['crash']}/resume?deployment={site.other.deployment}"
     refused = site.rest("operator-limited", "PATCH", resume)
     assert (refused.status, FOREIGN in refused.text) == (409, False)
+
+
+def test_bulk_actions_treat_a_deployment_of_another_service_like_an_unknown_one(site: Tenants):
+    paused = site.own.invocations["crash"]
+
+    def of_request(deployment: str) -> str:
+        request = pb.SteerInvocationsRequest(method="ResumeInvocation", ids=[paused], deployment=deployment)
+        return admin(site, "operator-limited", "SteerInvocations", request).invocations[0].message
+
+    def of_job(creator: str, deployment: str) -> str:
+        request = {"action": "resume", "filter": {"service": "shop", "handler": "crash"}, "deployment": deployment}
+        path = "/jobs/" + site.rest(creator, "POST", "/jobs", request).json["id"]
+        eventually(lambda: site.rest("admin", "GET", path).json["state"] == "completed", "the job ends")
+        return site.rest("operator-limited", "GET", f"{path}/items").json["items"][0]["message"]
+
+    for deployment in (site.other.deployment, "dp_missing"):
+        messages = [of_request(deployment), of_job("operator-limited", deployment), of_job("admin", deployment)]
+        assert messages == [f"there is no deployment {deployment!r} of shop"] * 3
+
+
+def test_the_status_command_shows_the_problems_of_the_own_services(site: Tenants):
+    shown = cli(site, "operator-limited", "status")
+    assert (shown.code, "shop/crash" in shown.out, FOREIGN in shown.out) == (0, True, False), shown
+    troubles = json.loads(cli(site, "operator-limited", "status", "--json").out)["troubles"]
+    assert {each["service"] for each in troubles} == {"shop"}
+
+
+def test_a_refusal_for_the_role_names_the_roles_that_would_do(site: Tenants):
+    assert (
+        "it needs one of the roles admin, operator, ingress" in site.ingress("read-only", "POST", "/shop/k/fail").text
+    )
+    assert "it needs the role admin" in site.rest("operator", "POST", "/cluster/pause", {}).text
+    assert "roles admin, operator, read-only, status-only" in cli(site, "ingress-limited", "status").err
 
 
 def test_narrowing_a_token_applies_to_a_connection_that_repeats_its_call(site: Tenants):

@@ -81,7 +81,10 @@ async def test_a_worker_token_serves_its_own_services_and_permits_nothing_else(g
         assert await call(node, "shop.cart/who") == "a"
         assert "may not serve shopping" in await refusal(node, "2", labelled("shopping", "b"), credentials=guarded.shop)
         assert "may not serve shop" in await refusal(node, "shop", *services, credentials=guarded.other)
-        assert (await guarded.session("shop", guarded.other, []))[0] is grpc.StatusCode.PERMISSION_DENIED
+        taken = await refusal(node, "shop", labelled("other", "b"), credentials=guarded.other)
+        assert ("HOLDFAST_VERSION" in taken, "shop.cart" in taken) == (True, False), taken
+        status, details = await guarded.session("shop", guarded.other, [])
+        assert (status, "shop.cart" in details) == (grpc.StatusCode.PERMISSION_DENIED, False)
     admin = node.environment
     node.environment = {**admin, "HOLDFAST_TOKEN": guarded.shop.token}
     try:

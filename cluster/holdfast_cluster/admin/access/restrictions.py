@@ -18,10 +18,16 @@ from google.protobuf.message import Message
 
 from holdfast_cluster.admin.deployments.registry import unknown_deployment
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, page_size, token_after
-from holdfast_cluster.admin.invocations.steering import KEEP, LATEST, check_id_count, run_in_batches, unknown_invocation
+from holdfast_cluster.admin.invocations.steering import (
+    check_id_count,
+    names_deployment,
+    no_deployment_of,
+    run_in_batches,
+    unknown_invocation,
+)
 from holdfast_cluster.admin.schedules.management import unknown_schedule
 from holdfast_cluster.ingress.service_check import BEYOND_THE_JOURNAL
-from holdfast_cluster.routing.admin_error import AdminError, Forbidden, NotFound, Refused
+from holdfast_cluster.routing.admin_error import AdminError, Forbidden, NotFound
 from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
@@ -159,13 +165,23 @@ async def of_invocation(call: RestrictedCall, request: Any) -> Any:
 async def onto_deployment(
     call: RestrictedCall, request: pb.ResumeInvocationRequest | pb.RestartInvocationRequest
 ) -> Any:
-    """Like `of_invocation`. It also checks the deployment, whose usual refusal would describe it."""
+    """Like `of_invocation`, and it also checks the deployment."""
     service = await _own_service(call, request.id)
-    if request.deployment not in ("", KEEP, LATEST):
-        found = await _optional(call.look_up("GetDeployment", pb.GetDeploymentRequest(id=request.deployment)))
-        if found is None or all(each.name != service for each in found.services):
-            raise Refused(f"there is no deployment {request.deployment[:80]!r} of {service}")
+    (await _deployment_check(call, request.deployment))(service)
     return await call.run(request)
+
+
+async def _deployment_check(call: RestrictedCall, requested: str) -> Callable[[str], None]:
+    """Return a function that refuses a service which the deployment lacks. The usual refusal would describe it."""
+    if not names_deployment(requested):
+        return lambda service: None
+    found = await _optional(call.look_up("GetDeployment", pb.GetDeploymentRequest(id=requested)))
+
+    def check(service: str) -> None:
+        if found is None or all(each.name != service for each in found.services):
+            raise no_deployment_of(service, requested)
+
+    return check
 
 
 async def explain_invocation(call: RestrictedCall, request: pb.InvocationRequest) -> pb.Explanation:
@@ -173,7 +189,13 @@ async def explain_invocation(call: RestrictedCall, request: pb.InvocationRequest
     explanation: pb.Explanation = await call.run(request)
     if not explanation.invocations or not call.caller.covers(explanation.invocations[0].invocation.service):
         raise unknown_invocation(request.id)
-    _retain(explanation.invocations, lambda each: call.caller.covers(each.invocation.service))
+    foreign = {
+        each.invocation.id for each in explanation.invocations if not call.caller.covers(each.invocation.service)
+    }
+    _retain(explanation.invocations, lambda each: each.invocation.id not in foreign)
+    for cause in (cause for each in explanation.invocations for cause in each.causes if cause.leads_to in foreign):
+        cause.remedy = f"{cause.leads_to} belongs to a service that this token does not cover"
+        cause.ClearField("leads_to")
     if not {each.invocation.id for each in explanation.invocations}.issuperset(explanation.deadlock):
         explanation.ClearField("deadlock")
     return explanation
@@ -201,12 +223,13 @@ async def list_invocations(call: RestrictedCall, request: pb.ListInvocationsRequ
 async def steer_invocations(call: RestrictedCall, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
     async def refusal(invocation_id: str) -> pb.SteeredInvocation | None:
         try:
-            await _own_service(call, invocation_id)
+            check_deployment(await _own_service(call, invocation_id))
         except AdminError as error:
             return pb.SteeredInvocation(status=error.status.value[0], message=error.message)
         return None
 
     check_id_count(request.ids)
+    check_deployment = await _deployment_check(call, request.deployment)
     refusals = await run_in_batches(request.ids, refusal)
     own = copy(request)
     own.ids[:] = [each for each, refused in zip(request.ids, refusals, strict=True) if refused is None]

@@ -283,6 +283,16 @@ def unknown_invocation(text: str) -> NotFound:
     return NotFound(f"there is no invocation {text}; it may have been purged after its retention")
 
 
+def no_deployment_of(service: str, requested: str) -> Refused:
+    """Return the refusal for a deployment that is unknown or lacks the service. It does not reveal which applies."""
+    return Refused(f"there is no deployment {requested[:80]!r} of {service}")
+
+
+def names_deployment(requested: str) -> bool:
+    """Return whether the ``deployment`` of a request to resume or restart is an id."""
+    return requested not in ("", KEEP, LATEST)
+
+
 def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuses: frozenset[Status]) -> str:
     """Resolve the requested deployment, which must have the invocation's handler, to its id. Raises Refused.
 

@@ -14,7 +14,13 @@ from msgspec.structs import replace
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.listing import matches
-from holdfast_cluster.admin.invocations.steering import COMMANDS, restart_command, resume_command
+from holdfast_cluster.admin.invocations.steering import (
+    COMMANDS,
+    names_deployment,
+    no_deployment_of,
+    restart_command,
+    resume_command,
+)
 from holdfast_cluster.admin.invocations.waves import Wave, later_waves
 from holdfast_cluster.admin.jobs.messages import action_of, filter_of, item_message, request_of, result_of
 from holdfast_cluster.admin.leader_requests import at_leader
@@ -196,6 +202,11 @@ class JobParts:
         if row is None:
             return item(None)
         catalog, action = self._node.catalog, request.action
+        if names_deployment(request.deployment):
+            # Tokens that are limited to this service read the item, so it must not describe another deployment.
+            found, service = catalog.deployments.get(request.deployment), row.target.service
+            if found is None or all(each.name != service for each in found.services):
+                return item(None, no_deployment_of(service, request.deployment).message)
         try:
             command: JobAction
             if action == pb.Job.RESUME:

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
 import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.backup import summary as backup_summary
-from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
 
 
 @click.command()
@@ -22,15 +29,26 @@ def status(address: str, as_json: bool) -> None:
     without a leader, invocations that are paused or keep failing, endpoints that don't respond, failing schedules, and
     sources that make no progress. Exit code 4 when the node does not respond.
 
+    With a token that is limited to services, it shows only what needs attention in those.
+
     \b
     Example:
       holdfast status --address 127.0.0.1:8081
     """
+    import grpc
+
     from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        response = node.rpc(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
+        try:
+            response = node.rpc(node.admin.GetStatus, admin_pb2.GetStatusRequest(with_findings=True))
+        except CommandFailed as failure:
+            cause = failure.__cause__
+            if not isinstance(cause, grpc.RpcError) or cause.code() is not grpc.StatusCode.PERMISSION_DENIED:
+                raise
+            _show_own_troubles(node, as_json)
+            return
     if as_json:
         print_json(document_of(response))
         return
@@ -57,6 +75,26 @@ def status(address: str, as_json: bool) -> None:
         click.echo(printable(f"  {advice(finding.message)}"))
     if response.findings:
         click.echo(f"    → {advice('`holdfast cluster status` shows all nodes')}")
+    _print_troubles(troubles)
+
+
+def _show_own_troubles(node: Connection, as_json: bool) -> None:
+    """Show the part of the status that a token which is limited to services may see."""
+    from holdfast_proto import admin_pb2
+
+    response = node.rpc(node.admin.ListTroubles, admin_pb2.ListTroublesRequest())
+    if as_json:
+        print_json(document_of(response))
+        return
+    click.echo(f"{'needs' if response.troubles else 'nothing needs'} attention in the services of this token")
+    _print_troubles(response.troubles)
+    if response.silent:
+        click.echo(printable(f"no response from {', '.join(response.silent)}, which may know of more problems"))
+
+
+def _print_troubles(troubles: Sequence[admin_pb2.Trouble]) -> None:
+    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
+
     for trouble in troubles:
         click.echo(printable(f"  {describe_trouble(trouble)}"))
         click.echo(printable(f"    → {advice(remedy(trouble))}"))

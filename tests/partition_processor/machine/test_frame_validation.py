@@ -48,6 +48,8 @@ GOOD = {
     "get-output": ["get-output", INVOCATION_ID, "1"],
     "complete": ["complete", AWAKEABLE, "v"],
     "attributes": ["attributes", "customer=c-7"],
+    "start": ["start", "1", "7"],
+    "progress": ["progress", "1", "v"],
     "suspend": ["suspend", "1"],
     "end": ["end"],
 }

@@ -158,8 +158,9 @@ class Attempt:
         if self._payloads is not None:
             log_level = 0  # Log lines could reveal values that the codec hides.
         self._invocation = Invocation(
-            definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal, log_level
-        )
+            definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal,
+            opening.created_at_ms, log_level,
+        )  # fmt: skip
         self._start: pb.StartMessage | None = None
         self._entries_left = 0  # known entries that have not arrived yet
         self._replayed = 0  # notifications that had been replayed at the last heartbeat
@@ -340,9 +341,8 @@ class Attempt:
         invocation.input = message
         opening = self._opening
         assert opening is not None
-        invocation.created_ms = opening.created_at_ms
-        self._is_traced = opening.traceparent != ""
-        if self._is_traced:
+        if opening.traceparent:
+            self._is_traced = True
             invocation.trace_id = opening.traceparent.split("-")[1]
         if self._environment.telemetry is not None:
             self._environment.telemetry.begin(invocation, opening)

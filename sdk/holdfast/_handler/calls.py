@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
 
+import msgspec
 from google.protobuf.message import Message
 
 from holdfast._handler.clock import NodeClock
@@ -33,27 +34,18 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
+_CALL = MessageType.CALL
 
-class Calls:
+
+class Calls(msgspec.Struct, eq=False):
     """Issues the calls of one attempt."""
 
-    __slots__ = ("_cancellation", "_definition", "_invocation", "_journal", "_node", "_runner")
-
-    def __init__(
-        self,
-        definition: HandlerDefinition,
-        invocation: Invocation,
-        journal: Journal,
-        runner: Runner,
-        cancellation: Cancellation,
-        node: NodeClock,
-    ) -> None:
-        self._definition = definition
-        self._invocation = invocation
-        self._journal = journal
-        self._runner = runner
-        self._cancellation = cancellation
-        self._node = node
+    _definition: HandlerDefinition
+    _invocation: Invocation
+    _journal: Journal
+    _runner: Runner
+    _cancellation: Cancellation
+    _node: NodeClock
 
     # ---------------------------------------------------------------- results of existing invocations
 
@@ -106,7 +98,7 @@ class Calls:
             invocation_id_notification_idx=id_number,
             result_completion_id=number,
         )
-        journal.command(MessageType.CALL, message, depth=2)
+        journal.command(_CALL, message, depth=2)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
         future.invocation_id_future = invocation_id
@@ -258,15 +250,12 @@ def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwarg
         raise TerminalError(f"argument of {definition.path} can't be serialised: {error}") from error
 
 
-class Cancellation:
+class Cancellation(msgspec.Struct, eq=False):
     """Tracks the calls of one attempt, so that a cancellation can be propagated to them."""
 
-    __slots__ = ("_calls", "_journal", "executed")
-
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
-        self._calls: list[CallFuture[Any]] = []
-        self.executed = False
+    _journal: Journal
+    _calls: list[CallFuture[Any]] = []  # msgspec gives each instance its own list
+    executed: bool = False
 
     def track(self, call: CallFuture[Any]) -> None:
         self._calls.append(call)

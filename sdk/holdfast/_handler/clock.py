@@ -14,6 +14,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+import msgspec
+
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
@@ -60,18 +62,15 @@ class NodeClock:
         return self._wall_ms() if self._offset_ms is None else self._offset_ms + self._monotonic_ms()
 
 
-class HandlerClock:
+class HandlerClock(msgspec.Struct, eq=False):
     """Timers and the time of one attempt. All times in milliseconds."""
 
-    __slots__ = ("_journal", "_node", "_now_ms", "_origin_ms", "_read_at", "_time_ms")
-
-    def __init__(self, journal: Journal, node: NodeClock) -> None:
-        self._journal = journal
-        self._node = node
-        self._time_ms = 0  # on the handler's clock
-        self._origin_ms: int | None = None  # real time at which the handler's clock was at 0
-        self._now_ms = 0
-        self._read_at = -1  # `Journal.delivered` at the last call of `now_ms`
+    _journal: Journal
+    _node: NodeClock
+    _time_ms: int = 0  # on the handler's clock
+    _origin_ms: int | None = None  # real time at which the handler's clock was at 0
+    _now_ms: int = 0
+    _read_at: int = -1  # `Journal.delivered` at the last call of `now_ms`
 
     def time_ms(self) -> int:
         return self._time_ms

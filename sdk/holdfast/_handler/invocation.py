@@ -12,6 +12,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Protocol
 
+import msgspec
+
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.steps.notes import StepNotes
@@ -56,60 +58,38 @@ class EmittedItems:
     size: int = 0  # in bytes
 
 
-class Invocation:
+class Invocation(msgspec.Struct, eq=False):
     """One attempt's view of its invocation."""
 
-    __slots__ = (
-        "_headers",
-        "_journal",
-        "_trace_id",
-        "active_attempt",
-        "attempt",
-        "body",
-        "created_ms",
-        "emitted",
-        "handler",
-        "id",
-        "input",
-        "key",
-        "log_level",
-        "logged",
-        "notes",
-        "random_seed",
-        "raw_id",
-        "service",
-        "trace",
-    )
+    service: str
+    handler: str
+    key: str
+    id: str
+    attempt: int
+    _journal: Journal
+    created_ms: int
+    log_level: int
+    """The lowest level of the log lines that are sent to the node; 0 sends none."""
+    logged: deque[ep.LogLine] | None = None
+    """Log lines that wait to be sent to the node; None until the first one."""
+    emitted: dict[int, EmittedItems] | None = None
+    """By completion id, what its steps without a recorded result have emitted; None until one emits."""
+    notes: dict[int, StepNotes] | None = None
+    """By completion id, what its steps without a recorded result have reported; None until one reports."""
+    # The next four come with the first frames.
+    raw_id: bytes = b""
+    random_seed: int = 0
+    input: pb.InputCommandMessage | None = None
+    body: bytes = b""
+    active_attempt: ActiveAttempt | None = None
+    """The attempt that runs the invocation; None once it has ended."""
+    trace: Trace | None = None
+    """The position in its trace, if OpenTelemetry is in use."""
+    _headers: Mapping[str, str] | None = None
+    _trace_id: str = ""
 
-    def __init__(
-        self, service: str, handler: str, key: str, id: str, attempt: int, journal: Journal, log_level: int = 0
-    ) -> None:
-        self.service = service
-        self.handler = handler
-        self.key = key
-        self.id = id
-        self.attempt = attempt
-        self._journal = journal
-        self.log_level = log_level
-        """The lowest level of the log lines that are sent to the node; 0 sends none."""
-        self.logged: deque[ep.LogLine] | None = None
-        """Log lines that wait to be sent to the node; None until the first one."""
-        self.emitted: dict[int, EmittedItems] | None = None
-        """By completion id, what its steps without a recorded result have emitted; None until one emits."""
-        self.notes: dict[int, StepNotes] | None = None
-        """By completion id, what its steps without a recorded result have reported; None until one reports."""
-        # The next six come with the first frames.
-        self.raw_id = b""
-        self.random_seed = 0
-        self.created_ms = 0
-        self.input: pb.InputCommandMessage | None = None
-        self._headers: Mapping[str, str] | None = None
-        self.body = b""
-        self.active_attempt: ActiveAttempt | None = None
-        """The attempt that runs the invocation; None once it has ended."""
-        self._trace_id = ""
-        self.trace: Trace | None = None
-        """The position in its trace, if OpenTelemetry is in use."""
+    def __repr__(self) -> str:
+        return f"<invocation {self.id}>"  # Its input and headers may be secret.
 
     @property
     def raw_headers(self) -> Sequence[pb.Header]:

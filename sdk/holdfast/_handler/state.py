@@ -83,18 +83,21 @@ class State:
         journal.command(MessageType.GET_EAGER_STATE_KEYS, message)
         future.complete(pb.Notification(state_keys=message.value))
 
-    def set(self, name: str, content: bytes, kept_ms: int = 0) -> None:
-        """Store a value. ``kept_ms`` is its time to live; 0 means forever."""
+    def set(self, name: str, content: bytes) -> None:
         key = state_key(name)
-        command = commands.set_state(key, content)
-        if kept_ms:
-            command += pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
+        self._journal.command(_SET_STATE, commands.set_state(key, content), depth=2)
+        self.values[key] = content
+        if self.expires_at_ms:
+            self.expires_at_ms.pop(key, None)
+
+    def set_expiring(self, name: str, content: bytes, kept_ms: int) -> None:
+        """Store a value whose time to live is ``kept_ms``."""
+        key = state_key(name)
+        command = commands.set_state(key, content) + pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
         recorded = self._journal.command(_SET_STATE, command, depth=2)
         self.values[key] = content
-        if kept_ms:  # a replayed write was stored at an unknown earlier time
-            self.expires_at_ms[key] = self._clock.now_ms() + kept_ms if recorded is None else 0
-        elif self.expires_at_ms:
-            self.expires_at_ms.pop(key, None)
+        # A replayed write was stored at an unknown earlier time.
+        self.expires_at_ms[key] = self._clock.now_ms() + kept_ms if recorded is None else 0
 
     def clear(self, name: str) -> None:
         key = state_key(name)

@@ -182,8 +182,9 @@ def format_traceback(error: BaseException) -> str:
     """Format an error as Python does. Stacks are cached: in an outage every call fails in the same place, and
     formatting one takes as long as several steps."""
     is_chained = error.__cause__ is not None or error.__context__ is not None
-    if is_chained or error.__traceback__ is None or isinstance(error, BaseExceptionGroup | NameError | AttributeError):
-        return "".join(traceback.format_exception(error))  # The last two get suggestions from their frames.
+    is_special = issubclass(type(error), BaseExceptionGroup | NameError | AttributeError)
+    if is_chained or error.__traceback__ is None or is_special:
+        return "".join(traceback.format_exception(error))  # An unknown name gets suggestions from its frame.
     places: list[tuple[str, CodeType, int]] = []
     trace: TracebackType | None = error.__traceback__
     while trace is not None:

@@ -156,7 +156,7 @@ class Journal:
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
         self.owner = 0
-        """The thread that may issue commands now; 0 while the handler is blocked."""
+        """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
     # ---------------------------------------------------------------- from the node
 
@@ -247,8 +247,8 @@ class Journal:
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
         skipping ``depth`` callers, which must be SDK frames.
         """
-        if self.owner != get_ident() or self.failure is not None or self.closed:
-            self.check()
+        if self.owner != get_ident():
+            raise self._refusal()
         body = message if isinstance(message, bytes) else message.SerializeToString()
         if self.commands_left:
             return self._replay(code, message, body)
@@ -327,7 +327,7 @@ class Journal:
         )
         if self.signals is not None:
             self.signals.record_taken(checkpoint)
-        self.failure = CheckpointTaken(checkpoint)
+        self.failure, self.owner = CheckpointTaken(checkpoint), 0
 
     def skip_awakeables(self, count: int) -> None:
         """Reserve the indexes of the awakeables created before the last checkpoint, which may still be completed."""
@@ -383,6 +383,8 @@ class Journal:
     def enter(self) -> None:
         """Mark the handler as running in this thread, which alone may issue commands."""
         self.owner = get_ident()
+        if self.closed or self.failure is not None:  # This is read last, because another thread may be in `close`.
+            self.owner = 0
 
     def leave(self) -> None:
         """Mark the handler as blocked."""
@@ -390,12 +392,13 @@ class Journal:
 
     def check(self) -> None:
         """Raise if the attempt has ended or failed, or if the calling code is not the running handler."""
-        if self.closed:
-            raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
-        if self.failure is not None:
-            raise self.failure
         if self.owner != get_ident():
-            raise outside_handler_error()
+            raise self._refusal()
+
+    def _refusal(self) -> BaseException:
+        if self.closed:
+            return Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
+        return outside_handler_error() if self.failure is None else self.failure
 
     def close(self) -> None:
         """Mark the attempt as ended, and drop the waiters.
@@ -404,6 +407,7 @@ class Journal:
         next garbage collection.
         """
         self.closed = True
+        self.owner = 0
         self.signals = self._list_items = None
         self._waiting.clear()
         self.proposed.clear()
@@ -458,7 +462,7 @@ class Journal:
     def _stop(self, text: str, command: tuple[int, int, str] | None) -> JournalMismatch:
         position, code, name = command if command is not None else (self._position, 0, "")
         failure = JournalMismatch(text, position + 1, code, name)
-        self.failure = failure
+        self.failure, self.owner = failure, 0
         return failure
 
 

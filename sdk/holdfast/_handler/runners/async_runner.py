@@ -99,7 +99,8 @@ class AsyncRunner:
         loop = self._loop
         loop.paused = False
         set_running_loop(loop)
-        journal.owner = get_ident()
+        if journal.failure is None:
+            journal.owner = get_ident()
         try:
             if loop.ready:
                 loop.run()

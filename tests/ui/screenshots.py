@@ -2,84 +2,126 @@
 
 from __future__ import annotations
 
+import json
+import re
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from playwright.sync_api import Route, sync_playwright
+from playwright.sync_api import Browser, Page, sync_playwright
 
-from tests.cluster.real_node import start_node
+from tests.cluster.real_node import RealNode, start_node
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
-from tests.ui.conftest import chromium, open_page, populate_shop, send
+from tests.ui.conftest import chromium, open_dialog, open_page, populate_shop, send, wait_for_status
 
 CITIES = ("Oslo", "Lyon", "Kobe", "Turku")
 CUSTOMERS = ("Ada", "Bjarne", "Chidi", "Mei", "Noor")
 
+# Applies [pattern, replacement] pairs to every JSON response that the page receives.
+REWRITE_RESPONSES = """replacements => {
+    const original = fetch;
+    window.fetch = async (...request) => {
+        const response = await original(...request);
+        if (!response.headers.get("content-type")?.includes("json")) return response;
+        const replace = (text, [pattern, by]) => text.replace(new RegExp(pattern, "g"), by);
+        return new Response(replacements.reduce(replace, await response.text()), response);
+    };
+}"""
+
+
+class Scene:
+    """A node with apps, and a page that shows ordinary addresses and paths in place of this machine's."""
+
+    def __init__(self, node: RealNode, page: Page, cleanup: ExitStack) -> None:
+        self.node, self.page, self._cleanup = node, page, cleanup
+        replacements = [
+            (rf"unix:{re.escape(str(node.directory))}/([\w-]+)\.sock", "$1:9080"),
+            (re.escape(f"{node.directory}/"), ""),
+            (re.escape(f"{ROOT}/") + "(sdk/|tests/)?", ""),
+            (r'"grpc_port": ?\d+', '"grpc_port":8081'),
+        ]
+        page.add_init_script(f"({REWRITE_RESPONSES})({json.dumps(replacements)})")
+
+    def deploy(self, host: str, program: str, **environment: str) -> None:
+        """Start and register an app, whose address the page shows as ``host``:9080."""
+        path = self.node.directory / f"{host}.sock"
+        self._cleanup.callback(self.node.app(path, program, **environment).stop)
+        self.node.done("deployments", "register", f"unix:{path}")
+
+    def show(self, path: str) -> None:
+        open_page(self.page, self.node, path)
+        self.page.wait_for_selector("h1")
+        self.page.wait_for_selector("#nav .health")
+
+    def save(self, file: Path) -> None:
+        self.page.wait_for_timeout(1_500)
+        text = self.page.inner_text("body")
+        for private in (str(ROOT), str(self.node.directory), str(Path.home()), sys.base_prefix, "127.0.0.1"):
+            assert private not in text, f"{file.name} would show {private}"
+        self.page.screenshot(path=file)
+
+
+@contextmanager
+def new_scene(browser: Browser, height: int) -> Iterator[Scene]:
+    with ExitStack() as cleanup:
+        directory = cleanup.enter_context(TemporaryDirectory(prefix="holdfast-shots-", ignore_cleanup_errors=True))
+        node = start_node(Path(directory))
+        cleanup.callback(node.process.stop)
+        with browser.new_page(viewport={"width": 1280, "height": height}, device_scale_factor=1.5) as page:
+            yield Scene(node, page, cleanup)
+
+
+def take_shop_pictures(browser: Browser, into: Path) -> None:
+    """Put the sample shop under load, and take pictures of Home and of an order that waits for its courier."""
+    with new_scene(browser, 800) as scene:
+        scene.deploy("shop", "-m tests.ui.shop")
+        waits = populate_shop(scene.node, hostile="Solveig")
+        for number in range(240):
+            order = {"customer": CUSTOMERS[number % 5], "city": CITIES[number % 4], "items": ["kettle", "mug"]}
+            send(scene.node, "checkout/place", order)
+            if number % 9 == 0:
+                send(scene.node, "stock/teapot/reserve", 5_000)
+            time.sleep(0.15)
+        for title, path in (("home", ""), ("invocation", f"invocations/{waits}")):
+            scene.show(path)
+            scene.save(into / f"{title}.png")
+
+
+def take_resume_picture(browser: Browser, into: Path) -> None:
+    """Pause six payments, deploy a fix at a new address, and take a picture of the dialog that resumes them."""
+    with new_scene(browser, 660) as scene:
+        scene.deploy("payments-v1", "-m tests.ui.payments", SERVICE="payments")
+        for payment in [send(scene.node, "payments/pay", "CHF") for _ in range(6)]:
+            wait_for_status(scene.node, payment, "paused")
+        scene.deploy("payments-v2", "-m tests.ui.payments", SERVICE="payments", FIXED="1")
+        scene.show("")
+        open_dialog(scene.page, "Resume…").get_by_role("button", name="Resume 6 invocations").wait_for()
+        scene.save(into / "resume.png")
+
+
+def take_tutorial_picture(browser: Browser, into: Path) -> None:
+    """Run the tutorial's app until its faulty order is paused, and take a picture of that invocation."""
+    app_code = next(block for block in blocks(ROOT / "docs" / "tutorial.md") if block.argument == "checkout.py")
+    with new_scene(browser, 800) as scene:
+        program = scene.node.directory / "checkout.py"
+        program.write_text(app_code.text)
+        scene.deploy("checkout", str(program))
+        order = send(scene.node, "checkout/place", {"id": "order-3", "cents": 4200, "country": "NL"})
+        wait_for_status(scene.node, order, "paused")
+        scene.show(f"invocations/{order}")
+        scene.save(into / "tutorial.png")
+
 
 def main(into: Path) -> None:
     into.mkdir(parents=True, exist_ok=True)
-    with (
-        TemporaryDirectory(prefix="holdfast-shots-", ignore_cleanup_errors=True) as name,
-        sync_playwright() as playwright,
-    ):
-        node = start_node(Path(name))
-        app = node.app(Path(name) / "app.sock", "-m tests.ui.shop")
-        browser = playwright.chromium.launch(executable_path=chromium())
-        try:
-            node.done("deployments", "register", f"unix:{name}/app.sock")
-            waits = populate_shop(node, hostile="Solveig")
-            for number in range(240):
-                order = {"customer": CUSTOMERS[number % 5], "city": CITIES[number % 4], "items": ["kettle", "mug"]}
-                send(node, "checkout/place", order)
-                if number % 9 == 0:
-                    send(node, "stock/teapot/reserve", 5_000)
-                time.sleep(0.15)
-            page = browser.new_page(viewport={"width": 1280, "height": 800}, device_scale_factor=1.5)
-            for title, path in (("home", ""), ("invocation", f"invocations/{waits}")):
-                open_page(page, node, path)
-                page.wait_for_selector("h1")
-                page.wait_for_timeout(1_500)
-                page.screenshot(path=into / f"{title}.png")
-        finally:
-            browser.close()
-            app.stop()
-            node.process.stop()
-
-
-def take_tutorial_picture(into: Path) -> None:
-    """Run the tutorial's app until its faulty order is paused, and take a picture of that invocation."""
-    app_code = next(block for block in blocks(ROOT / "docs" / "tutorial.md") if block.argument == "checkout.py")
-    with (
-        TemporaryDirectory(prefix="holdfast-shots-", ignore_cleanup_errors=True) as name,
-        sync_playwright() as playwright,
-    ):
-        (Path(name) / "checkout.py").write_text(app_code.text)
-        node = start_node(Path(name))
-        app = node.app(Path(name) / "app.sock", f"{name}/checkout.py")
-        browser = playwright.chromium.launch(executable_path=chromium())
-
-        def shorten_paths(route: Route) -> None:
-            """Remove this machine's directories from the traceback."""
-            response = route.fetch()
-            route.fulfill(response=response, body=response.text().replace(f"{ROOT}/sdk/", "").replace(f"{name}/", ""))
-
-        try:
-            node.done("deployments", "register", f"unix:{name}/app.sock")
-            order = send(node, "checkout/place", {"id": "order-3", "cents": 4200, "country": "NL"})
-            page = browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
-            page.route("**/journal*", shorten_paths)
-            open_page(page, node, f"invocations/{order}")
-            page.wait_for_selector("text=It is paused")
-            page.wait_for_timeout(1_500)
-            page.screenshot(path=into / "tutorial.png")
-        finally:
-            browser.close()
-            app.stop()
-            node.process.stop()
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium()) as browser:
+        for take in (take_resume_picture, take_tutorial_picture, take_shop_pictures):
+            take(browser, into)
 
 
 if __name__ == "__main__":
     main(Path(sys.argv[1]))
-    take_tutorial_picture(Path(sys.argv[1]))

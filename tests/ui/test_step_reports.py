@@ -25,6 +25,8 @@ def test_details_progress_and_weights_are_shown(page, tmp_path):
         wait_for_text(page, f"model: {HOSTILE}")
         wait_for_text(page, "input_tokens: 812")
         assert page.locator(".lane dt", has_text="Progress").count() == 1
+        wait_for_text(page.locator(".step-facts"), "input_tokens 812")
+        wait_for_text(page.locator(".lane", has=page.locator(".bar.failed"), has_text="throttled"), "retrying")
     finally:
         app.stop()
         node.process.stop()

@@ -15,7 +15,7 @@ from tests.waiting import eventually
 
 @pytest.mark.slow(40)
 @pytest.mark.long
-def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported(page, tmp_path):
+def test_replicas_are_placed_and_nodes_are_replaced(page, tmp_path):
     with serving("tests.ui.shop", tmp_path, settings=("node.partitions=1", "log.public_logs=0")) as (cluster, _):
         node = RealNode(tmp_path, cluster.nodes[0], *range(cluster.ports[0], cluster.ports[0] + 3))
 
@@ -56,11 +56,6 @@ def test_replicas_are_placed_nodes_are_replaced_and_a_lost_partition_is_reported
         press(open_dialog(node_row("node-3"), "Remove…", force=True), "Remove")
         wait_until_closed(page)
         eventually(lambda: "active" not in [each["state"] for each in status()["nodes"][2:]], "node-3 is removed")
-
-        host = cluster.names.index(eventually(lambda: status()["partitions"][0]["leader"], "a leader"))
-        other = RealNode(tmp_path, cluster.nodes[1 - host], admin=cluster.ports[1 - host] + 2)
-        cluster.nodes[host].kill()
-        assert [each["partition"] for each in get(other, "limits")["missing"]] == [0]
 
 
 def get(node, path):

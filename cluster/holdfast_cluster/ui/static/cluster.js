@@ -102,14 +102,10 @@ export default function cluster({ load }) {
 				),
 				h(
 					"p.legend",
-					mark("leads"),
-					"leads",
-					mark("follows"),
-					"follows",
-					mark("behind", "12"),
-					"entries behind",
-					mark("silent"),
-					"unreachable",
+					h("span", mark("leads"), " leads"),
+					h("span", mark("follows"), " follows"),
+					h("span", mark("behind", "12"), " entries behind"),
+					h("span", mark("silent"), " unreachable"),
 					leaderless > 0 && h("strong.bad", `${count(leaderless, "partition")} without a leader`)
 				),
 				part(

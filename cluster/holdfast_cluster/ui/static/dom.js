@@ -54,6 +54,13 @@ export function patch(old, now) {
 	return old;
 }
 
+/** Moves a node in front of a sibling. The browser takes the focus away from a node that moves, so it is restored. */
+function move(node, before) {
+	const focused = document.activeElement;
+	node.parentNode.insertBefore(node, before);
+	if (node.contains(focused)) focused.focus({ preventScroll: true });
+}
+
 function children(old, now) {
 	const keyed = new Map();
 	for (const child of old.childNodes) if (key(child)) keyed.set(key(child), child);
@@ -65,7 +72,7 @@ function children(old, now) {
 			continue;
 		}
 		if (known === at) at = at.nextSibling;
-		else old.insertBefore(known, at);
+		else move(known, at);
 		patch(known, child);
 	}
 	while (at) {

@@ -29,7 +29,7 @@ export function selection({ filter }) {
 export function progressBar(job) {
 	const value = job.done + job.skipped + job.failed;
 	// Without a value, the bar shows that the total is not known yet. `h` would set a value as a property only.
-	const bar = h("progress", { label: "Progress", max: Math.max(1, job.total) });
+	const bar = h("progress", { label: "Progress", class: job.failed || job.state === "failed" ? "bad" : null, max: Math.max(1, job.total) });
 	if (job.state !== "selecting") bar.setAttribute("value", job.total ? value : Number(job.state === "completed"));
 	return bar;
 }

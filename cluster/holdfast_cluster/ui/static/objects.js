@@ -145,6 +145,7 @@ function one(service, stored, { draw, load }) {
 								draw();
 							}
 						}),
+						text === null && may("administer") && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save."),
 						hasMore && warning(`Only the first ${number(entries.length)} values are shown.`),
 						readOnly.length > 0 &&
 							grid(
@@ -186,8 +187,7 @@ function one(service, stored, { draw, load }) {
 									names.length ? `Change ${count(names.length, "value")}…` : "No change"
 								),
 								h("button", { class: "plainly", onclick: () => ((text = null), draw()) }, "Discard")
-							),
-						text === null && may("administer") && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save.")
+							)
 					),
 					part(
 						"Lock",

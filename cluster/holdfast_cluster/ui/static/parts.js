@@ -53,6 +53,8 @@ export const until = iso => {
 	const left = -since(iso);
 	return h("time", dated(iso), left > 0 ? `in ${duration(left)}` : "now");
 };
+const JUST_NOW_MS = 5000;
+const relative = iso => (since(iso) > JUST_NOW_MS ? h("span", ago(iso), " ago") : until(iso));
 
 /** Renders service/key/handler, with the handler in bold. CSS truncates a long key. */
 export function target(row) {
@@ -76,12 +78,12 @@ export function copy(given, label) {
 /** Adds --address to a command if this node does not listen on the command line's default address. */
 export const withAddress = text => (permits.address && /^holdfast (?!dev|token)/.test(text) ? `${text} --address ${permits.address}` : text);
 
-/** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s". */
+/** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s" or "42 s ago". */
 export function richText(text, links = true) {
 	return text.split(/(`[^`]+`|\w*(?:inv|sign)_\w+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
 		if (n % 2 === 0) return piece;
 		if (piece[0] === "`") return h("code", withAddress(piece.slice(1, -1)));
-		if (piece.endsWith("UTC")) return until(piece.replace(/^\D+/, "").replace(" UTC", "Z").replace(" ", "T"));
+		if (piece.endsWith("UTC")) return relative(piece.replace(/^\D+/, "").replace(" UTC", "Z").replace(" ", "T"));
 		const cut = `…${piece.slice(-8)}`;
 		return links && piece.startsWith("inv_") ? toInvocation(piece, cut) : h("code", { title: piece }, cut);
 	});
@@ -111,18 +113,21 @@ export const choice = (label, options, isChosen, choose) =>
 		options.map(([value, ...words]) => h("button.chip", { key: value, "aria-pressed": String(isChosen(value)), onclick: () => choose(value) }, ...words))
 	);
 
+const PHONE_COLUMNS_MAX = 4; // On a phone, a wider table shows each row as a block of titled cells.
+
 /** Renders a table of [key, ...cells] rows. The prefix "#" marks a numeric column's name; "=" is an optional prefix for any other. */
 export function grid(names, rows) {
 	const kinds = names.map(name => ({ "#": "n", "=": " " })[name[0]]);
+	const titles = names.map((name, n) => (kinds[n] ? name.slice(1) : name));
 	return h(
 		"div.scroll",
 		h(
-			"table.plain",
+			names.length > PHONE_COLUMNS_MAX ? "table.plain.stacked" : "table.plain",
 			h(
 				"thead",
 				h(
 					"tr",
-					names.map((name, n) => h("th", { class: kinds[n] }, kinds[n] ? name.slice(1) : name))
+					titles.map((title, n) => h("th", { class: kinds[n] }, title))
 				)
 			),
 			h(
@@ -131,7 +136,7 @@ export function grid(names, rows) {
 					h(
 						"tr",
 						{ key },
-						cells.map((cell, n) => h("td", { class: kinds[n] }, cell))
+						cells.map((cell, n) => h("td", { class: kinds[n], "data-title": titles[n] || null }, cell))
 					)
 				)
 			)

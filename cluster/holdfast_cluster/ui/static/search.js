@@ -130,6 +130,7 @@ export function openSearch(pages, go) {
 	}
 
 	function onkeydown(event) {
+		if (event.key === "Escape") return box.close(); // A search field would only clear its text.
 		const results = found(),
 			step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
 		if (!results.length || !(step || event.key === "Enter")) return;

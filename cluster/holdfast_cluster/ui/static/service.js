@@ -91,6 +91,7 @@ export default function service({ parts: [name, wanted], draw, load }) {
 		const body = schema ? (raw ? text : JSON.stringify(value)) : null;
 		const send = async event => {
 			event.preventDefault();
+			if (busy) return;
 			const sent = event.submitter?.value === "send";
 			if (raw) {
 				try {
@@ -137,8 +138,8 @@ export default function service({ parts: [name, wanted], draw, load }) {
 			),
 			h(
 				"footer",
-				h("button.primary", { type: "submit", disabled: busy }, busy ? "Calling…" : "Call"),
-				h("button", { type: "submit", value: "send", disabled: busy, title: "Start it without waiting for the result" }, "Send"),
+				h("button.primary", { type: "submit", "aria-disabled": String(busy) }, busy ? "Calling…" : "Call"),
+				h("button", { type: "submit", value: "send", "aria-disabled": String(busy), title: "Start it without waiting for the result" }, "Send"),
 				schema &&
 					h(
 						"button",

@@ -56,7 +56,7 @@ export default function sql({ draw, go }) {
 			}),
 			h(
 				"div.row",
-				h("button", { class: "primary", disabled: busy, onclick: run }, busy ? "Running…" : "Run"),
+				h("button", { class: "primary", "aria-disabled": String(!!busy), onclick: () => busy || run() }, busy ? "Running…" : "Run"),
 				quiet(h("kbd", "Ctrl"), " ", h("kbd", "Enter")),
 				h("span.grow"),
 				rows && !failed && quiet(`${count(rows.length, "row")} in ${duration(took)}`)

@@ -17,8 +17,8 @@ const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one 
 const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
-function factsOf(details) {
-	const all = Object.entries(details),
+function factsOf(details, stepName) {
+	const all = Object.entries(details).filter(([, value]) => value !== stepName),
 		isText = ([, value]) => !/^(-?[\d.]+|true|false)$/.test(value);
 	return [...all.filter(isText).map(([, value]) => value), ...all.filter(one => !isText(one)).map(one => one.join(" "))].join(" · ");
 }
@@ -58,7 +58,10 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 		const result = done.get(entry.completion_id);
 		const callee = kind === "Call" ? ids.get(entry.completion_id - 1) : kind === "OneWayCall" ? ids.get(entry.completion_id) : null;
 		// A step whose last attempt failed has no result in the journal until its retries are used up.
-		const awaitsRetry = kind === "Run" && !result && !entry.completed && ["paused", "backing-off"].includes(row.status) && entry.name === row.last_failure_related_command_name;
+		const failedLast = kind === "Run" && !result && !entry.completed && entry.name === row.last_failure_related_command_name;
+		const awaitsRetry = failedLast && ["paused", "backing-off"].includes(row.status);
+		// The invocation may also continue while one of its steps is retried. An earlier failure belongs to another step of that name.
+		const isRetried = failedLast && !awaitsRetry && !row.completed_at && events.some(event => event.message && Date.parse(event.at) >= at(entry));
 		const of = known?.get(callee),
 			called = kind.includes("Call") ? (of?.target ?? entry.detail.split(" ")[0]) : null;
 		const lane = {
@@ -75,10 +78,11 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
 			result: result?.detail,
-			failed: entry.failed || awaitsRetry || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
+			failed: entry.failed || awaitsRetry || isRetried || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
+			isRetried,
 			progress: entry.progress,
-			facts: entry.progress ?? factsOf(result?.details ?? {}),
+			facts: entry.progress ?? factsOf(result?.details ?? {}, entry.name),
 			of
 		};
 		lanes.push(lane);
@@ -198,13 +202,14 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					{ style: { "--depth": lane.depth } },
 					lane.failed ? icon("failed", "bad") : icon(lane.icon),
 					lane.what && h("span.word", lane.what),
-					h("b", lane.name),
-					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : "failed"),
+					lane.name && h("b", { title: lane.name }, lane.name),
+					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : lane.isRetried ? "retrying" : "failed"),
 					lane.unfinished && !lane.failed && h("span.word", "no result"),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
-					lane.facts ? h("span.line.facts", { title: lane.facts }, lane.facts) : lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
+					lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
 				),
-				bar(lane)
+				bar(lane),
+				lane.facts && h("span.step-facts", { title: lane.facts, style: { "--depth": lane.depth } }, lane.facts)
 			),
 			h(
 				"div.more",

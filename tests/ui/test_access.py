@@ -121,6 +121,23 @@ def test_every_page_works_and_shows_only_what_the_token_may_see(site: Tenants, p
             assert url not in (*invocations, details[1]) or "hidden" in text.lower(), (url, text)
 
 
+def test_a_limited_token_is_offered_no_rule_for_a_limit_of_the_whole_cluster(site: Tenants, page: Any) -> None:
+    def declare(route: Any) -> None:
+        document = route.fetch().json()
+        limits = '[{"name": "model", "at_once": 1}, {"name": "shop/own", "at_once": 1}]'
+        document["services"][0]["metadata"] = {"holdfast.limits": limits}
+        route.fulfill(json=document)
+
+    root = f"http://127.0.0.1:{site.node.admin}/ui/"
+    sign_in(page, root, site.tokens["operator-limited"])
+    page.route("**/api/services", declare)
+    page.goto(f"{root}limits")
+    page.get_by_role("row").filter(has_text="shop/own").get_by_role("button", name="Set…").wait_for()
+    shared = page.get_by_role("row").filter(has_text="model")
+    assert (shared.count(), shared.get_by_role("button").count()) == (1, 0)
+    page.unroute_all(behavior="ignoreErrors")
+
+
 # ---------------------------------------------------------------- signed URLs
 
 

@@ -115,11 +115,8 @@ async def test_revoking_a_token_disconnects_its_worker(guarded):
         await soon(lambda: not listed(guarded.node, "revoked"), "the worker is disconnected")
 
 
-@pytest.mark.parametrize(
-    "options",
-    [("--role", "worker"), ("--role", "ingress", "--service", "shop"), ("--role", "worker", "--service", "a,b")],
-)
-def test_services_are_required_for_a_worker_token_and_refused_for_others(real, options):
+@pytest.mark.parametrize("options", [("--role", "worker"), ("--role", "worker", "--service", "a,b")])
+def test_a_worker_token_needs_valid_services(real, options):
     result = real.cli("token", "name", *options)
     assert (result.code, result.out) == (2, "")
     assert "--service" in result.err

@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, previewList, warning } from "./forms.js";
-import { ago, empty, grid, head, incomplete, link, part, quiet, state, toast, until, url } from "./parts.js";
+import { ago, coversCluster, empty, grid, head, incomplete, link, part, quiet, state, toast, until, url } from "./parts.js";
 
 const UNLIMITED_AT_ONCE = 1_000_000_000;
 const SHOWN = 200;
@@ -42,10 +42,12 @@ export default function limits({ load }) {
 		every: 2500,
 		async load() {
 			const [usage, services] = await Promise.all([api.limits(), api.services()]);
-			return { ...usage, declared: declaredLimits(services) };
+			return { ...usage, declared: declaredLimits(services), owners: services.map(service => service.name) };
 		},
-		view({ limits: used, rules, declared, missing }) {
-			const edit = (label, pattern) => button(label, () => editRule(pattern, rules.find(rule => rule.pattern === pattern)));
+		view({ limits: used, rules, declared, owners, missing }) {
+			// A token that is limited to services may set only the limits that are named after those.
+			const maySet = pattern => coversCluster() || owners.includes(pattern.split("/")[0]);
+			const edit = (label, pattern) => maySet(pattern) && button(label, () => editRule(pattern, rules.find(rule => rule.pattern === pattern)));
 			const ruleRow = rule => {
 				const covered = used.filter(one => matches(rule.pattern, one.name));
 				const lifts = rule.at_once == null && !rule.rate;

@@ -191,12 +191,18 @@ def type_name(serde: Serde[Any]) -> str:
 
 
 def schema_text(serde: Serde[Any], *, of_output: bool = False) -> str:
-    """Return the JSON schema of the serde's type as a string, which is empty if there is none."""
+    """Return the JSON schema of the serde's type as a string with sorted keys, which is empty if there is none."""
+    schema = schema_of(serde, of_output=of_output)
+    return json.dumps(schema, separators=(",", ":"), sort_keys=True) if schema else ""
+
+
+def schema_of(serde: Serde[Any], *, of_output: bool = False) -> dict[str, Any]:
+    """Return the JSON schema of the serde's type, with fields in their declared order. It is empty if there is none."""
     schema_function = getattr(serde, "json_schema", None)
     if of_output:
         schema_function = getattr(serde, "output_schema", schema_function)
     schema = schema_function() if schema_function is not None else None
-    return json.dumps(hoist_definitions(schema), separators=(",", ":"), sort_keys=True) if schema else ""
+    return hoist_definitions(schema) if schema else {}
 
 
 def _choose(type_hint: Any) -> Serde[Any]:

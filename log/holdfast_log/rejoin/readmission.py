@@ -39,6 +39,7 @@ class Readmission:
         self._send = send
         self._confirm_read = confirm_read
         self._membership_read_pending = False
+        self._logged_obstacle = ""  # why the last membership read could not start
         self._returning = False  # the flag is cleared, but this node is not a voter yet
         self._ticks = 0
         self._group = group_name(raft.partition)
@@ -169,7 +170,9 @@ class Readmission:
             self._confirm_read(known)
             self._membership_read_pending = True
         except LogError as error:
-            logger.info("%s: the current voters are not known yet: %s", self._group, error)
+            if str(error) != self._logged_obstacle:
+                self._logged_obstacle = str(error)
+                logger.info("%s: the current voters are not known yet: %s", self._group, error)
 
     def _give_up_leadership(self) -> None:
         """Transfer leadership away, because this node was elected before its data loss was detected."""

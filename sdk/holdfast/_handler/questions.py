@@ -11,7 +11,6 @@ because attributes are short, and a codec does not encode them.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -26,7 +25,7 @@ from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._values import wire
 from holdfast._values.json import JSON
 from holdfast.errors import TerminalError, Unanswered, UsageError
-from holdfast.serde import Serde, schema_text, type_name
+from holdfast.serde import Serde, schema_of, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_awakeable_id
@@ -90,7 +89,9 @@ class Questions:
         if timeout_ms is not None:
             error = unanswered(f"it timed out after {timeout_ms / 1000:g} s", TIMED_OUT)
             expires_at_ms = self._clock.sleep(timeout_ms, _Timeout(future, error))
-        question = Question(future.awakeable_id, message, json.loads(schema_text(serde) or "{}"), expires_at_ms)
+        # An item's keys are sorted, but a form shows the fields in the schema's order. So the schema is encoded apart.
+        schema: Any = msgspec.Raw(msgspec.json.encode(schema_of(serde)))
+        question = Question(future.awakeable_id, message, schema, expires_at_ms)
         emitter.add(HANDLER, serialize_item(QuestionItem(question), None))
         self._open.append(index)
         self._record(index)

@@ -74,6 +74,22 @@ def test_an_empty_disk_that_needs_a_snapshot_is_rebuilt_too() -> None:
     assert len(set(map(tuple, cluster.payloads().values()))) == 1
 
 
+def test_a_node_that_waits_for_a_leader_logs_that_once(caplog) -> None:
+    cluster = settled()
+    leader = cluster.elect()
+    lost = other_than(cluster, leader)
+    cluster.crash(lost)
+    cluster.wipe(lost)
+    node = cluster.start(lost)
+    with caplog.at_level("INFO", logger="holdfast_log.rejoin.readmission"):
+        cluster.crash(leader)
+        cluster.until(lambda: node.group().trust.flagged)
+        cluster.run(10.0)
+    lines = [message for message in caplog.messages if "voters are not known" in message]
+    assert lines
+    assert len(lines) == len(set(lines))
+
+
 def test_the_leader_itself_may_lose_its_disk() -> None:
     cluster = settled()
     leader = cluster.elect()

@@ -16,6 +16,7 @@ DAY = 86_400
 @dataclass
 class Address:
     city: str
+    apartment: str = ""
 
 
 @desk.handler
@@ -60,6 +61,12 @@ async def first_question(handle):
     item = await anext(stream)
     await stream.aclose()
     return item["question"]
+
+
+async def test_a_question_lists_the_fields_in_their_declared_order():
+    async with Engine([desk]) as engine:
+        schema = (await first_question(await engine.send(where, "option")))["schema"]
+    assert list(schema.get("$defs", {}).get("Address", schema)["properties"]) == ["city", "apartment"]
 
 
 @pytest.mark.parametrize("handler", [where, where_in_thread])

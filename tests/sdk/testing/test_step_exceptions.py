@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 import httpx
+import pydantic
 import pytest
 
 from holdfast import (
@@ -287,6 +288,7 @@ async def test_codec_hides_the_attributes_from_nodes(codec):
         ({"raises": KeyboardInterrupt}, "subclasses of Exception"),
         ({"raises": Cancelled}, "Cancelled"),
         ({"raises": ExceptionGroup}, "can't be rebuilt"),
+        ({"raises": pydantic.ValidationError}, "or declare its base class ValueError"),
         ({"raises": [ApiError, ExceptionType(ApiError)]}, "two entries"),
         ({"retry_if": bool}, "none is declared"),
         ({"raises": ApiError, "retry_if": RateLimited}, "plain function"),
@@ -296,6 +298,15 @@ async def test_codec_hides_the_attributes_from_nodes(codec):
 async def test_invalid_declaration_is_a_usage_error(options, message):
     with pytest.raises(HandlerFailed, match=message):
         await caught(raising(ApiError("no", status=400))[0], **options)
+
+
+async def test_a_pydantic_error_arrives_as_its_declared_base_class():
+    async def parse() -> int:
+        return pydantic.TypeAdapter(int).validate_python("many")
+
+    error = await caught(parse, raises=ValueError)
+    assert isinstance(error, ValueError)
+    assert "valid integer" in str(error)
 
 
 @pytest.mark.parametrize(

@@ -194,10 +194,19 @@ def _check_class(kind: Any) -> None:
     try:
         _allocate(kind)
     except TypeError as error:
+        base = next(each for each in kind.__mro__[1:] if issubclass(each, Exception) and _can_rebuild(each))
         raise UsageError(
             f"raises can't take {shown}, which can't be rebuilt ({error}), in {caller()}: catch it in the step, and "
-            "raise an exception of your own"
+            f"raise an exception of your own, or declare its base class {base.__qualname__}"
         ) from error
+
+
+def _can_rebuild(kind: type[Exception]) -> bool:
+    try:
+        _allocate(kind)
+    except TypeError:
+        return False
+    return True
 
 
 @lru_cache(maxsize=CLASSES_MAX)

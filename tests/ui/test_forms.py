@@ -46,3 +46,44 @@ def test_only_previewed_values_are_submitted_and_a_failure_retains_them(node, pa
     wait_for_text(dialog, "Renamed 1")
     page.keyboard.press("Enter")
     assert page.evaluate("async () => [await window.closedWith, window.submitted]") == [1, ["Ada"]]
+
+
+ADD_BUTTON = """async () => {
+    const { actionButton } = await import("./forms.js");
+    window.runs = [];
+    const button = actionButton("operate", "Run it", () => new Promise(finish => window.runs.push(finish)));
+    document.querySelector("nav").after(Object.assign(button, { style: "position: fixed; top: 0; right: 0; z-index: 99" }));
+}"""
+
+
+def test_a_button_acts_once_for_a_double_click_and_while_its_request_is_pending(node, page):
+    open_page(page, node, "cluster")
+    page.evaluate(ADD_BUTTON)
+    button = page.get_by_role("button", name="Run it")
+    button.click()
+    button.dispatch_event("click")
+    assert page.evaluate("window.runs.length") == 1
+    page.evaluate("window.runs[0]()")
+    button.dispatch_event("click", {"detail": 2})
+    assert page.evaluate("window.runs.length") == 1
+    button.click()
+    assert page.evaluate("window.runs.length") == 2
+
+
+def test_a_double_click_or_a_held_key_does_not_confirm_the_preview_that_it_asked_for(node, page):
+    open_page(page, node, "cluster")
+    page.evaluate(OPEN_DIALOG)
+    dialog = page.locator("dialog")
+    dialog.get_by_label("Name").fill("Ada")
+    page.keyboard.down("Enter")
+    submit = dialog.get_by_role("button", name="Rename")
+    submit.wait_for()
+    page.keyboard.down("Enter")  # A key that is already down repeats.
+    page.keyboard.up("Enter")
+    assert page.evaluate("window.submitted") == []
+    submit.hover()
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+    assert page.evaluate("window.submitted") == []
+    submit.click()
+    wait_for_text(dialog, "Renamed 1")

@@ -36,6 +36,9 @@ def test_all_matching_invocations_are_resumed_by_a_job(node: RealNode, page: Any
     wait_for_text(page.locator(".head"), str(MANY))
     page.get_by_role("checkbox", name="Select all").click()
     wait_for_text(page, f"All {MANY} matching selected")
+    page.locator("tbody").get_by_role("checkbox").first.click()
+    assert page.locator(".bulk strong").text_content() == f"All {MANY} matching selected"
+    assert page.locator("tbody").get_by_role("checkbox").first.is_checked()
     dialog = open_dialog(page, "Resume…", rate="10/m")
     assert dialog.locator("[name=deployment]").input_value() == "latest"
     wait_for_text(dialog, "continues if you close this page")

@@ -94,3 +94,16 @@ def test_the_items_of_a_list_are_paged_through_and_cleared(node, page):
     wait_for_text(dialog, "46 items")
     press(dialog, "Clear")
     items.wait_for(state="detached")
+
+
+def test_the_editor_does_not_rewrite_numbers(node, page):
+    key = hostile("prices")
+    node.done("state", "set", "stock", key, "price", '{"net":10.0,"units":2}')
+    open_page(page, node, f"objects/stock/{quote(key, safe='')}")
+    editor = page.get_by_label("State as JSON")
+    assert editor.input_value() == "{}"
+    wait_for_text(page.locator("tr", has_text="price"), "10.0")
+    for typed, rewritten in ("2.0", "2"), ("1e400", "null"), ("0.12345678901234567890", "0.12345678901234568"):
+        editor.fill(f'{{"note": "1.0", "rate": [1.5, {typed}]}}')
+        wait_for_text(page, f"{typed} to {rewritten}.")
+        assert page.get_by_role("button", name="No change").is_disabled()

@@ -77,7 +77,8 @@ class AuditLog:
     def failed(self, caller: str, method: str, request: Message, status: grpc.StatusCode, reason: str) -> None:
         """Record a request that ended with an error."""
         outcome = AuditOutcome.UNKNOWN if status in _UNCERTAIN else AuditOutcome.REFUSED
-        self._store(caller, method, request, log(caller, method, request, reason), outcome, reason)
+        doubt = "; the outcome is unknown" if outcome is AuditOutcome.UNKNOWN else ""
+        self._store(caller, method, request, log(caller, method, request, reason + doubt), outcome, reason)
 
     def interrupted(self, caller: str, method: str, request: Message) -> None:
         """Record a request that was cancelled or hit a bug, and that may have taken effect nevertheless."""

@@ -202,3 +202,13 @@ async def test_a_new_rpc_of_any_service_is_audited_unless_it_is_declared_otherwi
         await server.close(0)
     lines = [each.getMessage() for each in caplog.records if hasattr(each, "did")]
     assert lines == ["anonymous asked for Things/Shred id='a'"]
+
+
+def test_the_log_line_of_an_uncertain_failure_says_that_the_outcome_is_unknown(caplog):
+    caplog.set_level(logging.INFO, "holdfast_cluster.admin.audit")
+    for status in grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.NOT_FOUND:
+        AuditLog().failed("ada", "KillInvocation", pb.InvocationRequest(id="inv_1"), status, "no")
+    assert [line.partition(": ")[2] for line in caplog.messages] == [
+        "refused, no; the outcome is unknown",
+        "refused, no",
+    ]

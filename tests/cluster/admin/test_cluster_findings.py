@@ -61,3 +61,11 @@ def test_a_silent_nodes_own_replica_is_not_counted_while_a_leader_still_reports_
     lost = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
     [(_, message)] = reported(alive=True, node_3=lost)
     assert "2 of 3 replicas" in message
+
+
+def test_without_a_controller_calls_are_said_to_work_only_if_all_partitions_have_leaders() -> None:
+    for leader, calls_work in ("node-1", True), ("", False):
+        status = pb.ClusterStatus(partitions=[pb.Partition(partition=0, leader=leader)])
+        found = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={})
+        [message] = [each.message for each in found if "no node coordinates" in each.message]
+        assert ("calls work" in message) is calls_work

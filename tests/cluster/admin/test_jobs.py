@@ -317,3 +317,10 @@ async def test_a_bulk_command_warns_if_its_job_may_exist_despite_an_error(live, 
     monkeypatch.setattr("holdfast_cluster.admin.jobs.store.JobStore.create", unanswered)
     result = await live.cli("invocations", "restart", "--service", "orders", "--yes")
     assert (result.code, "holdfast jobs list" in result.err) == (4, True)
+
+
+async def test_a_job_shows_the_statuses_that_its_filter_selects_by_default(live):
+    await live.delayed(1)
+    for given, shown in ({}, ["failed"]), ({"status": ["succeeded"]}, ["succeeded"]):
+        job = await live.run_job("ada", action="restart", filter={"service": "mail", **given})
+        assert job["filter"]["status"] == shown

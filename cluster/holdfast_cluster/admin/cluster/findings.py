@@ -66,7 +66,8 @@ def unresponsive_findings(silent: Iterable[str], alive: Container[str]) -> Itera
 
 def _coordination(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
     if not status.controller:
-        what = "no node coordinates the cluster at present: calls work, but no partition is moved or rebuilt"
+        calls = "calls work, but " if all(partition.leader for partition in status.partitions) else ""
+        what = f"no node coordinates the cluster at present: {calls}no partition is moved or rebuilt"
         yield pb.Finding(severity=ERROR, message=f"{what}; most of the founding nodes must be up")
 
 

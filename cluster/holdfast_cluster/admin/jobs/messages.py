@@ -89,12 +89,23 @@ def request_of(job: Job) -> pb.CreateJobRequest:
     return pb.CreateJobRequest.FromString(job.request)
 
 
+def _effective_filter(request: pb.CreateJobRequest) -> pb.JobFilter | None:
+    """Return the request's filter with the action's default statuses, so that a job shows what it has selected."""
+    if not request.filter.ListFields():
+        return None
+    shown = pb.JobFilter()
+    shown.CopyFrom(request.filter)
+    if not shown.status:
+        shown.status.extend(action_of(request).statuses)
+    return shown
+
+
 def job_message(job: Job) -> pb.Job:
     request, progress = request_of(job), job.progress
     return pb.Job(
         id=job.id,
         action=request.action,
-        filter=request.filter if request.filter.ListFields() else None,
+        filter=_effective_filter(request),
         deployment=request.deployment,
         keep_through=request.keep_through,
         rate=request.rate,

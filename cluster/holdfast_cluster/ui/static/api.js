@@ -15,8 +15,13 @@ export class ApiError extends Error {
 	}
 }
 
+const JSON_WORDS = /"(?:[^"\\]|\\.)*"|[-+.\w]+/g;
+
+/** Returns the first number in a JSON string that JavaScript would write differently, such as 1.0 or 2 ** 63, or undefined. */
+export const inexactNumber = json => json.match(JSON_WORDS)?.find(word => /^-?\d/.test(word) && JSON.stringify(Number(word)) !== word);
+
 /** Quotes the integers in a JSON string that JavaScript would round. */
-export const quoteBigIntegers = json => json.replace(/"(?:[^"\\]|\\.)*"|[-+.\w]+/g, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
+export const quoteBigIntegers = json => json.replace(JSON_WORDS, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
 
 /** Writes ~ for % in the path of a URL, because proxies decode or refuse some escapes. The node reverses this. */
 const proxySafe = url => url.replace(/^[^?]*/, path => path.replaceAll("~", "%7E").replaceAll("%", "~"));

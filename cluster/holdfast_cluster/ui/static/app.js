@@ -1,7 +1,7 @@
 // The shell around all pages: navigation, routing, refreshing, and error handling.
 import { h, patch } from "./dom.js";
 import * as api from "./api.js";
-import { loadProblems, problems } from "./attention.js";
+import { lacksLeaders, loadProblems, problems } from "./attention.js";
 import { clock, count, toggleUtc, usesUtc } from "./format.js";
 import { coversCluster, empty, icon, link, permits, richText } from "./parts.js";
 import { openSearch } from "./search.js";
@@ -43,6 +43,7 @@ const TOPICS = {
 // The modules that show one item of a list, as in invocations/ID.
 const DETAIL_MODULES = { invocations: "invocation", jobs: "job", services: "service", schedules: "schedule" };
 
+const NO_LEADER = "Some partitions have no leader";
 const IDLE_REFRESH_MS = 20_000; // A page is reloaded after this long even if the node reports no change.
 
 let page; // The current page.
@@ -107,7 +108,7 @@ async function show() {
 	const draw = () => {
 		if (me.stopped || !me.page) return;
 		document.title = `${me.page.title} · Holdfast`;
-		const content = data !== undefined ? me.page.view(data) : failed ? problem(failed) : h("p.quiet", { role: "status" }, "Loading…");
+		const content = data !== undefined ? me.page.view(data) : failed ? problem(failed) : h("p.quiet", { role: "status" }, "Loading…", health.lacksLeaders && ` ${NO_LEADER}, so this may take long.`);
 		const stale =
 			failed &&
 			data !== undefined &&
@@ -115,7 +116,7 @@ async function show() {
 				"div.stale",
 				{ role: "alert", key: "stale" },
 				icon("warning"),
-				`${failed.status ? failed.message : "The node is not responding"}. Showing data from ${clock(since)}; retrying.`
+				`${failed.status ? failed.message : health.lacksLeaders ? NO_LEADER : "The node is not responding"}. Showing data from ${clock(since)}; retrying.`
 			);
 		patch(main, h("main", { id: "main", tabindex: "-1", class: stale ? "old" : null }, stale, h("div", { class: `page ${module}`, key: location.pathname }, content)));
 		me.page.drawn?.();
@@ -124,6 +125,8 @@ async function show() {
 	const problem = error =>
 		error.status === 401
 			? signIn()
+			: health.lacksLeaders && (error.status === 0 || error.status === 503)
+			? empty(NO_LEADER, "This page may need one of them. ", link("cluster", {}, "Cluster"), " shows which nodes are down.")
 			: h(
 					"div.empty",
 					h("strong", error.status === 403 ? "Not allowed" : error.status === 404 || error.status === 410 ? "Not found" : error.status === 0 || error.status === 503 ? "This node is not responding" : "Request failed"),
@@ -222,15 +225,23 @@ async function watch(mark) {
 function healthOf({ nodes, partitions }) {
 	const members = nodes.filter(node => node.state !== "removed"),
 		alive = members.filter(node => node.alive).length;
-	if (!partitions.every(one => one.leader)) return { text: "Partitions without a leader", tone: "bad" };
+	if (lacksLeaders({ partitions })) return { text: "Partitions without a leader", tone: "bad", lacksLeaders: true };
 	return { text: `${alive} of ${count(members.length, "node")} up`, tone: alive === members.length ? "good" : "bad" };
+}
+
+/** Shows the cluster's health without waiting for the queries, which are slow while a partition has no leader. */
+function showHealth(cluster) {
+	const before = health;
+	health = healthOf(cluster);
+	drawFrame();
+	if (before.lacksLeaders !== health.lacksLeaders) page?.draw?.();
 }
 
 async function pollHealth() {
 	if (!document.hidden && !mustSignIn) {
 		try {
-			const found = await loadProblems();
-			health = found.cluster ? healthOf(found.cluster) : { text: "", tone: "" };
+			const found = await loadProblems(showHealth);
+			if (!found.cluster) health = { text: "", tone: "" };
 			attention = problems(found).length;
 		} catch {
 			health = { text: "No response", tone: "bad" };

@@ -13,10 +13,13 @@ const SHAPES = { paused: ["paused", "paused"], failing: ["failed", "failed"], ba
 const ALARM = ["warning", "failed"];
 const SCHEDULE_WORDS = { schedule_blocked: " cannot be planned", schedule_failed: " failed", schedule_skipped: " skipped a run", schedule_missed: " missed runs" };
 
-/** Loads what `problems` needs. The parts that the token may not read are null. */
-export async function loadProblems() {
+/** Returns whether a partition has no leader. `cluster` is null if the token may not read it. */
+export const lacksLeaders = cluster => !!cluster?.partitions.some(one => !one.leader);
+
+/** Loads what `problems` needs. The parts that the token may not read are null. `onCluster` gets the cluster's health as soon as it arrives. */
+export async function loadProblems(onCluster) {
 	const stopped = `SELECT name, waiting, next_since FROM limits WHERE at_once = 0 AND waiting > 0 ORDER BY waiting DESC LIMIT ${LIMITS_SHOWN}`;
-	const requests = [api.troubles(), api.cluster(), api.query(stopped), api.backup(), vacantVersions()];
+	const requests = [api.troubles(), api.cluster().then(cluster => (onCluster?.(cluster), cluster)), api.query(stopped), api.backup(), vacantVersions()];
 	const [troubles, cluster, stoppedLimits, backup, vacant] = await Promise.all(requests.map(api.unlessForbidden));
 	return { troubles: troubles?.troubles ?? [], cluster, stoppedLimits, backup, vacant };
 }

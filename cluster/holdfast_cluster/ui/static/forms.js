@@ -4,13 +4,38 @@
 //        ▲──────────┴──────────┘  An error is shown in the dialog, which retains the input. An edit discards the preview.
 import { h, patch } from "./dom.js";
 import { ApiError } from "./api.js";
-import { icon, may, richText, withAddress } from "./parts.js";
+import { icon, may, richText, toast, withAddress } from "./parts.js";
 
 /** An error in what the user has entered. Throw it from `preview` or `submit` before any request is sent. */
 export class InputError extends Error {}
 
-/** Renders a button, or nothing if the token lacks `permission`. A label that opens a dialog ends in "…". */
-export const actionButton = (permission, label, onclick, props = {}) => may(permission) && h("button", { key: label, onclick, ...props }, label);
+/** Returns whether an event is the second click of a double click, or the repetition of a held Enter key. */
+const isRepetition = event => event.detail > 1 || (event.repeat && event.key === "Enter");
+const ignoreRepetition = event => isRepetition(event) && !event.target.closest("textarea") && event.preventDefault();
+
+const pendingButtons = new WeakSet();
+
+/**
+ * Renders a button, or nothing if the token lacks `permission`. A label that opens a dialog ends in "…".
+ * Any other button acts at once, so it refuses clicks until the promise that `act` returns has settled.
+ */
+export function actionButton(permission, label, act, props = {}) {
+	async function onclick(event) {
+		const button = event.currentTarget;
+		if (isRepetition(event)) return;
+		if (label.endsWith("…")) return act(event);
+		if (pendingButtons.has(button)) return toast(`${label}: the previous request is still in progress`);
+		pendingButtons.add(button);
+		button.setAttribute("aria-disabled", "true");
+		try {
+			await act(event);
+		} finally {
+			pendingButtons.delete(button);
+			button.removeAttribute("aria-disabled");
+		}
+	}
+	return may(permission) && h("button", { key: label, onclick, onkeydown: ignoreRepetition, ...props }, label);
+}
 
 /** Renders the [name, value] rows of a preview or result, skipping falsy rows. */
 export const previewList = rows =>
@@ -179,7 +204,7 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 				// The button is never disabled, because it would lose the keyboard's focus.
 				h(
 					"button",
-					{ type: "submit", class: asksForPreview ? null : danger ? "danger" : "primary", "aria-disabled": String(busy || isSubmitting) },
+					{ type: "submit", onclick: ignoreRepetition, class: asksForPreview ? null : danger ? "danger" : "primary", "aria-disabled": String(busy || isSubmitting) },
 					asksForPreview ? "Preview" : label
 				)
 			)
@@ -190,7 +215,7 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 		h("div", { key: "result", role: "status", label: "Result" }, outcome),
 		h("footer", { key: "close" }, h("button.primary", { onclick: () => box.close() }, "Close"))
 	];
-	const draw = () => h("dialog.dialog", { label: title }, h("form", { onsubmit }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form()));
+	const draw = () => h("dialog.dialog", { label: title }, h("form", { onsubmit, onkeydown: ignoreRepetition }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form()));
 	const redraw = () => patch(box, draw());
 	const box = draw();
 

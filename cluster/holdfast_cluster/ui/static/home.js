@@ -1,7 +1,7 @@
 // The home page: problems that need an operator, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { loadProblems, longQueue, problems } from "./attention.js";
+import { lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
 import { chart } from "./chart.js";
 import { duration, number } from "./format.js";
 import { choice, copy, empty, grid, head, icon, link, quiet, richText, url } from "./parts.js";
@@ -20,13 +20,14 @@ export default function home({ draw, load }) {
 		every: 3000,
 		polls: true,
 		async load() {
-			const [history, found, held, deployments] = await Promise.all([
+			const [history, found, held] = await Promise.all([
 				api.unlessForbidden(api.history(minutes)),
 				loadProblems(),
-				api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3"),
-				// Without a leader for partition 0 there is no list of deployments, and the problems say why.
-				api.deployments().catch(error => (error.status === 503 || error.status === 0 ? null : Promise.reject(error)))
+				api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3")
 			]);
+			// Only a cluster without problems can be new. The request would also wait long if partition 0 had no leader.
+			const mayBeNew = !problems(found).length && !lacksLeaders(found.cluster);
+			const deployments = mayBeNew ? await api.deployments().catch(error => (error.status === 503 || error.status === 0 ? null : Promise.reject(error))) : null;
 			return { history, found, held, deployments };
 		},
 		view(data) {

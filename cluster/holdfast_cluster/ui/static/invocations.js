@@ -154,7 +154,14 @@ export default function invocations({ draw, load, go }) {
 
 	const rowAt = n => pages.get(Math.floor(n / PAGE))?.[n % PAGE];
 	const isChosen = row => isAllChosen || chosen.has(row.id);
-	const toggle = row => (isAllChosen ? unselect() : chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row), draw());
+	function toggle(row, event) {
+		if (isAllChosen) {
+			if (event) event.target.checked = true;
+			return toast("A row can't be left out of all matching invocations. Narrow the filter, or clear the selection.");
+		}
+		chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row);
+		draw();
+	}
 	function visible() {
 		const top = document.querySelector(".rows")?.getBoundingClientRect().top ?? 200;
 		const from = Math.max(0, Math.floor(-top / rowHeight()) - 6);
@@ -270,7 +277,7 @@ export default function invocations({ draw, load, go }) {
 				class: `${n === at ? "at" : ""} ${isChosen(row) ? "chosen" : ""}`,
 				onclick: event => !event.target.closest("a, input, label") && !getSelection().toString() && go(`invocations/${row.id}`)
 			},
-			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: () => toggle(row) })),
+			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", state(name)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
@@ -288,7 +295,9 @@ export default function invocations({ draw, load, go }) {
 	}
 
 	async function everything(event) {
-		const rows = event.target.checked ? await newest(DIRECT_MAX + 1) : [];
+		const asked = String(filter()),
+			rows = event.target.checked ? await newest(DIRECT_MAX + 1) : [];
+		if (asked !== String(filter())) return void (event.target.checked = false); // The rows belong to the previous filter.
 		isAllChosen = rows.length > DIRECT_MAX;
 		chosen = new Map(isAllChosen ? [] : rows.map(row => [row.id, row]));
 		draw();

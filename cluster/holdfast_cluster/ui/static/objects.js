@@ -94,11 +94,11 @@ function one(service, stored, { draw, load }) {
 				api.query(`SELECT id, created_at, (SELECT target FROM sys_invocation v WHERE v.id = i.id) AS target FROM sys_inbox i WHERE ${which} ORDER BY sequence_number LIMIT 50`)
 			]);
 			const now = { __proto__: null },
-				readOnly = []; // Values that are not JSON, or that JavaScript would round, are edited one by one, as text.
+				readOnly = []; // Values that are not JSON, or that JavaScript would rewrite, are edited one by one, as text.
 			for (const entry of entries) {
 				const { name, text: its } = entry;
 				try {
-					if (its === null || /\d{16}/.test(its)) throw new SyntaxError();
+					if (its === null || api.inexactNumber(its)) throw new SyntaxError();
 					now[name] = JSON.parse(its);
 				} catch {
 					readOnly.push(entry);
@@ -111,11 +111,12 @@ function one(service, stored, { draw, load }) {
 		view({ now, readOnly, entries, hasMore, version, lock, lists, items, queue }) {
 			const object = { service, stored, title: `${service}/${key}`, entries, hasMore, version, lock, lists };
 			const expiring = entries.filter(entry => entry.expires_at);
+			const inexact = text !== null && api.inexactNumber(text);
 			let next, wrong;
 			try {
 				next = text === null ? now : JSON.parse(text);
 				if (typeof next !== "object" || !next || Array.isArray(next)) wrong = "The state must be a JSON object that maps names to values.";
-				else if (text !== null && api.quoteBigIntegers(text) !== text) wrong = "This editor would round a number of 16 or more digits. Use Set a value.";
+				else if (inexact) wrong = `This editor would round or rewrite ${inexact} to ${JSON.stringify(Number(inexact))}. Use Set a value.`;
 				else Object.setPrototypeOf(next, null);
 			} catch (error) {
 				wrong = error.message;

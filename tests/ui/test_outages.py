@@ -1,0 +1,40 @@
+"""What the pages say while partitions have no leader. The browser's requests are intercepted to simulate that."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.ui.conftest import open_page, wait_for_text
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def leaderless(page):
+    def without_leaders(route):
+        health = route.fetch().json()
+        route.fulfill(json=health | {"partitions": [each | {"leader": ""} for each in health["partitions"]]})
+
+    page.route("**/api/cluster-health", without_leaders)
+    yield page
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_home_does_not_wait_for_the_deployments(node, leaderless):
+    requested = []
+    leaderless.route("**/api/deployments*", lambda route: requested.append(route))
+    open_page(leaderless, node)
+    wait_for_text(leaderless, "Needs attention")
+    assert not requested
+
+
+def test_a_page_that_waits_or_fails_names_the_cause(node, leaderless):
+    held = []
+    leaderless.route("**/api/query", lambda route: None)
+    leaderless.route("**/api/audit*", lambda route: held.append(route))
+    with leaderless.expect_request("**/api/audit*"):
+        open_page(leaderless, node, "audit")
+    wait_for_text(leaderless.locator("nav"), "Partitions without a leader")
+    wait_for_text(leaderless.locator("main"), "Some partitions have no leader")
+    held[0].abort()
+    wait_for_text(leaderless.locator("main strong"), "Some partitions have no leader")

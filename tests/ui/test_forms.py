@@ -52,7 +52,8 @@ ADD_BUTTON = """async () => {
     const { actionButton } = await import("./forms.js");
     window.runs = [];
     const button = actionButton("operate", "Run it", () => new Promise(finish => window.runs.push(finish)));
-    document.querySelector("nav").after(Object.assign(button, { style: "position: fixed; top: 0; right: 0; z-index: 99" }));
+    button.style.cssText = "position: fixed; top: 0; right: 0; z-index: 99";
+    document.querySelector("nav").after(button);
 }"""
 
 

@@ -138,6 +138,15 @@ def test_a_limited_token_is_offered_no_rule_for_a_limit_of_the_whole_cluster(sit
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_the_sign_in_form_does_not_poll_the_node(site: Tenants, page: Any) -> None:
+    """Each such request would be logged and counted as refused."""
+    requested: list[str] = []
+    page.on("request", lambda request: requested.append(request.url))
+    page.goto(f"http://127.0.0.1:{site.node.admin}/ui/jobs")
+    page.get_by_label("Token").wait_for()
+    assert [url for url in requested if "/api/" in url and "/api/jobs" not in url] == []
+
+
 # ---------------------------------------------------------------- signed URLs
 
 

@@ -209,7 +209,7 @@ async function watch(mark) {
 	// No page refreshes more often than this.
 	let pause = 500;
 	try {
-		if (document.hidden) pause = 1000;
+		if (document.hidden || mustSignIn) pause = 1000;
 		else {
 			const answer = await api.changes(mark);
 			if (answer.mark !== mark) page?.changed?.();
@@ -283,6 +283,7 @@ if (who)
 		payloads: who.payloads,
 		address: `${location.hostname}:${who.grpc_port}`.replace(/^(localhost|127.0.0.1):8081$/, "")
 	});
+mustSignIn = !!who?.needed && !permits.signed;
 show();
 pollHealth();
 watch();

@@ -133,7 +133,7 @@ class Refusal(Enum):
     def message(self, needed: Permission) -> str:
         """Return the message for the sender of a request that requires this permission."""
         if self is not Refusal.FORBIDDEN:
-            return self.value[1]
+            return str(self.value[1])
         roles = roles_with(needed)
         return f"{self.value[1]}; it needs {'the role' if len(roles) == 1 else 'one of the roles'} {', '.join(roles)}"
 

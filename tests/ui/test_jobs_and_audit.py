@@ -70,7 +70,7 @@ def test_the_pages_show_a_job_with_failures_and_its_record(node: RealNode, page:
     wait_for_text(row, "completed with failures")
     wait_for_text(row, condition)
     row.get_by_role("link", name="Restart").click()
-    wait_for_text(page.locator(f"tr[data-key={failed}]"), "can't run on that deployment")
+    wait_for_text(page.locator(f"tr[data-key={failed}]"), "there is no deployment")
     wait_for_text(page.locator(".facts"), deployment)
 
     assert node.cli("jobs", "cancel", customer).code == 3

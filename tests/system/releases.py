@@ -14,9 +14,11 @@ from examples.demo.processes import ROOT
 
 FIRST = "bf1521d"
 """The release that writes format 1. It has no schedules, limits or traces."""
-PREVIOUS = "f877f6e"
-"""The release that writes format 2."""
-RELEASES = (FIRST, PREVIOUS)
+SECOND = "f877f6e"
+"""The release that writes format 2. It has no workers, jobs or backups."""
+PREVIOUS = "26d8b732"
+"""The release that writes format 3."""
+RELEASES = (FIRST, SECOND, PREVIOUS)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 
 

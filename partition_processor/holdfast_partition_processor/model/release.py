@@ -39,6 +39,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
         c.SetPartitionPaused, c.SettleLimit,
     ),
+    4: (),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -53,6 +54,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
     ),
     2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
     3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT,),
+    4: (),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""

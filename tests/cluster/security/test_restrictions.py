@@ -27,7 +27,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.text import Unreadable
 from tests.cluster.security.tenants import entry
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.releases import SECOND, environment_of
 
 TOKEN = make_token("team")
 
@@ -87,7 +87,7 @@ def test_the_previous_release_refuses_a_file_with_a_restricted_token(tmp_path):
             except TokensError:
                 pass
     """
-    environment = os.environ | environment_of(PREVIOUS, tmp_path)
+    environment = os.environ | environment_of(SECOND, tmp_path)
     command = [sys.executable, "-c", program, *entries]
     accepted = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=True

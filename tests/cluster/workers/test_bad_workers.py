@@ -15,7 +15,7 @@ from holdfast_proto import worker_pb2, worker_pb2_grpc
 from tests.cluster.real_node import start_node
 from tests.cluster.security.certificates import Authority
 from tests.cluster.workers.helpers import call, labelled, listed, refusal, soon, worker
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.releases import SECOND, environment_of
 from tests.waiting import until
 
 
@@ -174,7 +174,7 @@ async def test_a_wrong_address_is_reported_once_and_retried_with_pauses(mistake,
 @pytest.mark.slow
 @pytest.mark.long
 async def test_a_node_of_the_previous_release_is_reported_as_such(tmp_path, monkeypatch, caplog):
-    for name, value in environment_of(PREVIOUS, tmp_path).items():
+    for name, value in environment_of(SECOND, tmp_path).items():
         monkeypatch.setenv(name, value)
     node = start_node(tmp_path)
     try:

@@ -27,7 +27,7 @@ from holdfast_proto import admin_pb2_grpc
 from holdfast_proto import endpoint_pb2 as ep
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
 from tests.system.cluster.verification import SCRIPT, verify
-from tests.system.releases import FIRST, PREVIOUS, environment_of
+from tests.system.releases import FIRST, PREVIOUS, SECOND, environment_of
 from tests.system.tracing.collector import collecting
 from tests.waiting import eventually
 
@@ -136,8 +136,9 @@ def check_replicas(cluster: Cluster) -> None:
 
 @pytest.mark.slow(40)
 @pytest.mark.timeout(SECONDS_MAX + 60)
-def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
-    previous = environment_of(PREVIOUS, tmp_path)
+@pytest.mark.parametrize("commit", [pytest.param(SECOND, marks=pytest.mark.long), PREVIOUS])
+def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path, commit: str) -> None:
+    previous = environment_of(commit, tmp_path)
     start(cluster, [previous] * 3)
     loads = {name: Load(cluster.http, name) for name in ("old", "new")}
 
@@ -173,7 +174,7 @@ def test_an_upgrade_from_the_previous_release_loses_and_doubles_nothing(cluster:
 @pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
-    previous = environment_of(PREVIOUS, tmp_path)
+    previous = environment_of(SECOND, tmp_path)
     start(cluster, [previous] * 3)
     load = Load(cluster.http, "new")
     with ExitStack() as stack:
@@ -195,7 +196,7 @@ def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path:
 @pytest.mark.slow(20)
 def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster, tmp_path: Path) -> None:
     first = environment_of(FIRST, tmp_path)
-    start(cluster, [first, first, environment_of(PREVIOUS, tmp_path)])
+    start(cluster, [first, first, environment_of(SECOND, tmp_path)])
     client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
     over = threading.Event()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.system.oracle.recording import Recording, Row, record
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.releases import SECOND, environment_of
 
 PROGRAMS = 40
 """Number of programs for each seed."""
@@ -33,7 +33,7 @@ DIFFERENCES_SHOWN_MAX = 5
 
 
 def compare_releases(directory: Path, seeds: range) -> list[str]:
-    previous = environment_of(PREVIOUS, directory)
+    previous = environment_of(SECOND, directory)
     # Without this setting, that release runs short calls on a second path, which stores them in another way.
     before = record(directory / "before", previous, seeds, PROGRAMS, "--set", "invoker.blocks=false")
     return differences(before, record(directory / "after", {}, seeds, PROGRAMS))

@@ -12,7 +12,7 @@ from holdfast._worker import membership
 from holdfast._worker.dialer import Dialer
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import labelled, listed, soon, worker
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.releases import SECOND, environment_of
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -113,7 +113,7 @@ async def test_a_worker_reaches_every_process_of_a_server(tmp_path):
 async def test_a_worker_waits_until_every_node_is_upgraded(tmp_path, caplog):
     mixed = Cluster(tmp_path)
     old = mixed.nodes[2]
-    old.environment = environment_of(PREVIOUS, tmp_path)
+    old.environment = environment_of(SECOND, tmp_path)
     try:
         await asyncio.to_thread(mixed.start)
         async with Endpoint([labelled("mixed", "a")], connect=mixed.grpc[0], version="mixed").running():

@@ -48,7 +48,7 @@ PROCESSOR_MUTANTS = (
         "the steps of a queued call start when its predecessor's End is proposed",
         f"{PROCESSOR}.invoker.pipeline",
         "        self._invoker.assign_slot(attempt)\n",
-        "        self._invoker.assign_slot(attempt)\n        attempt.stream.send(_CONFIRM)\n",
+        "        self._invoker.assign_slot(attempt)\n        _wire(attempt).send(_CONFIRM)\n",
         HOT_KEY,
     ),
     mutant(

@@ -1,8 +1,7 @@
 """Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far.
 
-An *attempt* is one run of a handler. Open has Holdfast's own fields, and Start those of Restate's protocol. A *scope*
-is a namespace for keys; `split` separates it from the key that the handler sees. An invocation's ``flow`` has its
-limits and its scope.
+Open has Holdfast's own fields, and Start those of Restate's protocol. A *scope* is a namespace for keys; `split`
+separates it from the key that the handler sees.
 """
 
 from __future__ import annotations
@@ -15,23 +14,16 @@ from typing import Protocol
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
-from holdfast_partition_processor.endpoints.http.stream import HttpStream, trace_fields
 from holdfast_partition_processor.invoker.attempt import Attempt
-from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
-from holdfast_partition_processor.invoker.protocol_versions import (
-    WITH_ACKS,
-    WITHOUT_METADATA,
-    choose_version,
-    without_metadata,
-)
+from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, choose_version
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import Expiring, StepRecord, state_value
-from holdfast_partition_processor.model.trace import Spans, untraced
+from holdfast_partition_processor.model.trace import Spans
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
@@ -145,35 +137,22 @@ class Opener:
 
         ``predecessor`` is the id of the stream behind which a pipelined call runs, or 0; see `pipeline`.
         """
-        row, protocol, now_ms = attempt.invocation, attempt.protocol, self._host.now_ms()
+        row, stream, now_ms = attempt.invocation, attempt.stream, self._host.now_ms()
+        assert stream is not None
         text_id = encode_invocation_id(row.id)
         key = split(row.target.key)[1] if row.target.key else ""
-        trace = None
-        if self._spans is not None:
-            if attempt.trace is None:  # A continued attempt has one.
-                attempt.trace = AttemptTrace.start(self._spans, row, journal, attempt.earlier_output)
-            trace = None if attempt.trace is None else attempt.trace.context
+        trace = None if attempt.trace is None else attempt.trace.context
         start = _start_frame(attempt, text_id, key, state, now_ms)
-        if isinstance(attempt.stream, HttpStream):
-            fields = [(b"x-restate-invocation-id", text_id.encode())]
-            if trace is not None:
-                fields += trace_fields(trace.traceparent, trace.state)
-            elif self._spans is not None:
-                fields += trace_fields(untraced(row.id))
-            attempt.stream.prepare(row.target.service, row.target.handler, key, protocol, fields)
-            # The protocol is 0 for Holdfast's own SDK, which also gets Open.
-            if protocol:
-                return start + (without_metadata(journal) if protocol == WITHOUT_METADATA else journal)
-        if row.list_bytes:
-            if attempt.request_response is None:
-                attempt.reads_lists = True
-            else:
-                journal = self.list_items.insert(row.target, journal)
+        stream.prepare(row, text_id, key, trace, self._spans is not None)
+        if attempt.protocol:
+            return start + stream.notifications(journal)
+        if row.list_bytes and stream.defers_input:
+            journal = self.list_items.insert(row.target, journal)
         opening = _open_message(row, text_id, key, state, now_ms)
         opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
         if row.has_step_records:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
-        if attempt.request_response is not None:
+        if stream.defers_input:
             opening.request_response = True
         if predecessor:
             opening.predecessor = predecessor
@@ -262,10 +241,7 @@ def resolve(attempt: Attempt, catalog: Catalog, protocol_max: int) -> ResolvedHa
     """Set and return the attempt's handler, and set its protocol version and its pin. Raises CatalogError."""
     row = attempt.invocation
     resolved = _handler_of(row, catalog)
-    attempt.protocol = choose_version(row, resolved.deployment, protocol_max)
-    attempt.resolved = resolved
-    is_pinned = row.deployment == resolved.deployment.id and row.protocol == attempt.protocol
-    attempt.pin = "" if is_pinned else resolved.deployment.id
+    attempt.resolve(resolved, choose_version(row, resolved.deployment, protocol_max))
     return resolved
 
 

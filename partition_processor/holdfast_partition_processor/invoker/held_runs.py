@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from holdfast_partition_processor.invoker.attempt import Attempt, Received
+from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.frame_reader import Received
 from holdfast_proto.framing import MessageType as M
 
 HELD_FRAMES_MAX = 16
@@ -43,7 +44,7 @@ class HeldRuns:
         for frame in frames:
             if frame.type not in _HOLDABLE:
                 return False
-        attempt.held = received
+        attempt.hold(received)
         self._recent.append((attempt, received))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._interval_seconds, self._expire)

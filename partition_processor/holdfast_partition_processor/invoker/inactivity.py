@@ -2,9 +2,6 @@
 
 Time is counted in ticks, not read from a clock, so that a period in which this process did not run (paused, overloaded)
 is not held against the endpoints.
-
-An *attempt* is one run of a handler at an app, its *endpoint*. To *half-close* it is to ask it to suspend at its next
-wait. A *permit* is the right to run under a limit, for which the holder's own callee may be queued.
 """
 
 from __future__ import annotations
@@ -41,6 +38,7 @@ class InactivityMonitor:
         self._fail = fail
         self._find_queued_call = find_queued_call
         self._on_tick = on_tick
+        self._next_search_ms: dict[Attempt, int] = {}  # The length of inactivity at which to search again.
         self._loop = asyncio.get_running_loop()
         self._ticker = self._loop.call_later(tick_seconds, self._tick)
 
@@ -55,16 +53,18 @@ class InactivityMonitor:
         self.now_ms += int(self._tick_seconds * 1000)
         for attempt in list(self._attempts.values()):
             if attempt.phase is OPEN and attempt.stream is not None:
-                attempt.stream.settle()
-                attempt.awaiting_frames = 0
+                assert attempt.reader is not None
+                attempt.stream.wire.settle()
+                attempt.reader.allow_awaiting()
                 self._check(attempt)
+        self._next_search_ms = {each: ms for each, ms in self._next_search_ms.items() if each.phase is OPEN}
         self._on_tick()
 
     def _check(self, attempt: Attempt) -> None:
         """Act on an inactive attempt: fail it, ask it to suspend, or search for a queued call that it waits for."""
         assert attempt.resolved is not None
         if attempt.stored_bytes < attempt.submitted_bytes or (attempt.is_parked and not attempt.must_suspend):
-            attempt.quiet_since_ms = self.now_ms  # The endpoint is waiting for the node.
+            attempt.excuse_silence(self.now_ms)  # The endpoint is waiting for the node.
             return
         settings = attempt.resolved.settings
         quiet_ms = self.now_ms - attempt.quiet_since_ms
@@ -74,8 +74,8 @@ class InactivityMonitor:
         elif quiet_ms >= settings.inactivity_timeout_ms:
             self._half_close(attempt)
         elif attempt.invocation.permits_held and attempt.may_await_call and not attempt.has_open_step:
-            if 2 * quiet_ms < attempt.next_search_ms:
-                attempt.next_search_ms = 0  # The attempt has been active since the previous search.
-            if quiet_ms >= max(SEARCH_AFTER_MS, attempt.next_search_ms):
-                attempt.next_search_ms = 2 * quiet_ms
+            if 2 * quiet_ms < self._next_search_ms.get(attempt, 0):
+                del self._next_search_ms[attempt]  # The attempt has been active since the previous search.
+            if quiet_ms >= max(SEARCH_AFTER_MS, self._next_search_ms.get(attempt, 0)):
+                self._next_search_ms[attempt] = 2 * quiet_ms
                 self._find_queued_call(attempt)

@@ -23,12 +23,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Protocol, cast
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, AttemptOwner
+from holdfast_partition_processor.invoker.attempt_stream import InSession
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.framing import MessageType, encode_frame
@@ -78,6 +79,8 @@ class Pipelines:
         self.by_object: dict[bytes, Pipeline] = {}
         self.speculative: dict[bytes, Pipeline] = {}
         """The pipeline of each speculative attempt, by invocation id. The attempt may have ended already."""
+        self.followed: dict[Attempt, Pipeline] = {}
+        """The pipeline of each attempt that holds a slot which its successor will get."""
         self.depths: dict[str, int] = {}
         """By service, how many calls are sent behind a holder. Handlers that suspend or fail lower it."""
 
@@ -85,12 +88,7 @@ class Pipelines:
         """Send the queued calls behind the holder's attempt that was opened just now, if it is its first."""
         row, stream = holder.invocation, holder.stream
         is_first = row.attempt == row.commands == 1
-        if (
-            not is_first
-            or holder.phase is not OPEN
-            or not isinstance(stream, SessionStream)
-            or not stream.accepts_successor
-        ):
+        if not (is_first and holder.phase is OPEN and isinstance(stream, InSession) and stream.wire.accepts_successor):
             return
         inbox = self.host.read_inbox(row, self.depths.get(row.target.service, DEPTH_MAX))
         if inbox is not None:
@@ -102,6 +100,12 @@ class Pipelines:
         if pipeline is not None:
             pipeline.confirm(row)
         return pipeline is not None
+
+    def finished(self, attempt: Attempt, has_ended: bool) -> None:
+        """Handle an attempt that has released its slot. ``has_ended`` is whether its End was proposed."""
+        pipeline = self.followed.pop(attempt, None)
+        if pipeline is not None:
+            pipeline.advance(has_ended)
 
     def interrupt(self, group: bytes) -> None:
         pipeline = self.by_object.get(group)
@@ -133,27 +137,29 @@ class Pipeline:
         holder = last = self._current
         budget = JOURNAL_BYTES_MAX
         for row in queued:
-            stream = cast(SessionStream, last.stream)
+            stream = _wire(last)
             budget -= row.journal_bytes
             if budget < 0 or row.attempt or row.commands > 1 or not stream.accepts_successor:
                 break
             started = replace(row, status=Status.INVOKED, attempt=1)
-            attempt = Attempt(self, started, None, row.journal_length, 1, False, interruptions=interruptions)
+            attempt = Attempt(
+                self, started, journal=None, known_entries=row.journal_length, interruptions=interruptions
+            )
             if not self._invoker.may_follow(attempt, last):
                 break
             stream.open_successor(attempt)
             try:
                 self._invoker.send_opening(attempt, stream.id)
             except FrameTooLarge as error:  # The ordinary attempt will report it.
-                cast(SessionStream, attempt.stream).reset(DROPPED, str(error))
+                _wire(attempt).reset(DROPPED, str(error))
                 break
             self._waiting.append(attempt)
             last = attempt
         if self._waiting:
             self._pipelines.by_object[self._group] = self
-            holder.on_finished = self._advance
+            self._pipelines.followed[holder] = self
 
-    def _advance(self, has_ended: bool) -> None:
+    def advance(self, has_ended: bool) -> None:
         """Pass the slot of the finished attempt to its successor if its End was proposed (``has_ended``)."""
         pipelines, previous = self._pipelines, self._current
         service = previous.invocation.target.service
@@ -168,12 +174,12 @@ class Pipeline:
         self._advanced += 1
         if not self._waiting and service in pipelines.depths:
             pipelines.depths[service] = min(DEPTH_MAX, max(pipelines.depths[service], 2 * self._advanced))
-        attempt.on_finished = self._advance
+        pipelines.followed[attempt] = self
         self._speculative.append(attempt)
         pipelines.speculative[attempt.invocation.id] = self
         self._invoker.assign_slot(attempt)
         if not pipelines.host.is_proposing(previous.invocation.id):
-            attempt.owner = self._invoker
+            attempt.hand_to(self._invoker)
             self._release()
 
     def _release(self) -> None:
@@ -191,10 +197,10 @@ class Pipeline:
         """Turn the oldest speculative attempt into an ordinary one, because its call now holds the object."""
         attempt = self._speculative.popleft()
         assert (row.id, row.attempt) == (attempt.invocation.id, 1), "calls get the object in the order of its inbox"
-        attempt.invocation = row
+        attempt.update(row)
         if attempt.phase is OPEN:
-            cast(SessionStream, attempt.stream).send(_CONFIRM)
-            attempt.owner = self._invoker
+            _wire(attempt).send(_CONFIRM)
+            attempt.hand_to(self._invoker)
             self._release()
         self._forget_if_empty()
 
@@ -213,8 +219,8 @@ class Pipeline:
         while first in self._waiting:
             attempt = self._waiting.pop()
             self._unread.pop(attempt, None)
-            if attempt.stream is not None:
-                attempt.stream.reset(DROPPED, "the call stays in its object's inbox")
+            if (stream := attempt.forget()) is not None:
+                stream.wire.reset(DROPPED, "the call stays in its object's inbox")
         self._forget_if_empty()
 
     def _forget_if_empty(self) -> None:
@@ -224,7 +230,7 @@ class Pipeline:
     # ------------------------------------------------------------ AttemptOwner
 
     def on_opened(self, attempt: Attempt) -> None:
-        attempt.phase = OPEN
+        """Do nothing, because `fill` sends the first frames."""
 
     def on_received(self, attempt: Attempt, data: bytes) -> None:
         if data.startswith(_RESET) and attempt in self._waiting:
@@ -236,7 +242,12 @@ class Pipeline:
         self, attempt: Attempt, code: int, message: str, delay_ms: int | None, together: bool, declined: bool
     ) -> None:
         if attempt in self._waiting:
-            attempt.stream = None
+            attempt.detach_stream()
             self._drop(attempt)
         elif attempt is self._current:
             self._invoker.on_lost(attempt, code, message, delay_ms, together, declined)
+
+
+def _wire(attempt: Attempt) -> SessionStream:
+    assert isinstance(attempt.stream, InSession), "only sessions carry pipelines"
+    return attempt.stream.wire

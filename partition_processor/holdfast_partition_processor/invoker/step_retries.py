@@ -27,9 +27,10 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from holdfast_partition_processor.invoker import attempt_failure
-from holdfast_partition_processor.invoker.attempt import OPEN, Attempt, Received
+from holdfast_partition_processor.invoker.attempt import OPEN, Attempt
 from holdfast_partition_processor.invoker.attempt_failure import JITTER, Failed, FrameRefused
 from holdfast_partition_processor.invoker.failure_policy import FailurePolicy
+from holdfast_partition_processor.invoker.frame_reader import Received
 from holdfast_partition_processor.model.command import ParsedFrame, Retry
 from holdfast_partition_processor.model.counts import FailureClass
 from holdfast_proto import endpoint_pb2 as ep
@@ -78,6 +79,7 @@ class StepRetries:
         self._owner = owner
         self._policy = policy
         self._attempt = attempt
+        self._defers_input = attempt.stream is not None and attempt.stream.defers_input
         self._due_ms: dict[int, int] = {}  # By failed step without a result, the end of its latest back-off.
         self._stored_at: dict[int, int] = {}  # By step to retry, the `stored_bytes` at which its failure is durable.
         self._unsubmitted: list[int] = []  # Steps whose `_stored_at` is not known yet.
@@ -114,7 +116,7 @@ class StepRetries:
         """Return the report as it is to be stored."""
         report: ep.StepReport = frame.message
         if report.resumed:
-            self._attempt.progressed = True  # The previous attempt was lost through no fault of the app.
+            received.is_progress = True  # The previous attempt was lost through no fault of the app.
             return frame
         self._is_idle = not report.others_run
         if not report.step:
@@ -129,11 +131,11 @@ class StepRetries:
             return frame
         self._linger_until_ms = 0
         self._decide(report)
-        cannot_wait = self._attempt.half_closed or self._attempt.request_response is not None
+        cannot_wait = self._attempt.half_closed or self._defers_input
         report.suspends = bool(report.due_ms) and self._is_idle and (cannot_wait or self._must_suspend())
         body = report.SerializeToString()
         added = len(body) - len(frame.body)
-        self._attempt.non_journal_bytes += added
+        received.non_journal_bytes += added
         if added > 0:
             received.size += added
             self._added_bytes += added
@@ -241,7 +243,7 @@ class StepRetries:
                 poll_ms = self._policy.now_ms() + STOPPED_POLL_MS
                 heapq.heappush(self._backing_off, self._due.pop()._replace(due_ms=poll_ms))
             self._set_timer()
-        elif attempt.request_response is None:
+        elif not self._defers_input:
             self._release_due()
         elif self._due and attempt.is_parked:  # Only a new request can carry the retry.
             self._owner.continue_parked(attempt)

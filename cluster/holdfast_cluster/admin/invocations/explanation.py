@@ -24,7 +24,8 @@ from holdfast_cluster.admin.display import format_failure, format_time, shortene
 from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, step_progress
 from holdfast_cluster.admin.invocations.view import awaited_limit, invocation_message
 from holdfast_partition_processor.catalog.flow_rules import format_limit
-from holdfast_partition_processor.invoker.attempt import UNKNOWN_TARGET, Attempt, Phase
+from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.queries import callee_of

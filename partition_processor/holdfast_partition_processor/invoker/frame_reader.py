@@ -1,0 +1,404 @@
+"""Parses the frames that an endpoint sends for one attempt, and checks each against those before it.
+
+A *completion id* links a command to its later result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, FlowRefused, ResolvedHandler
+from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
+from holdfast_partition_processor.invoker.attempt_stream import AttemptStream
+from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
+from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS
+from holdfast_partition_processor.machine.invocation.suspension import TooDeep
+from holdfast_partition_processor.machine.journal.validation import PARSERS, RULES, validate
+from holdfast_partition_processor.model.command import HandlerType, ParsedFrame, Pause, ResolvedCall, StoredFrame
+from holdfast_partition_processor.model.frame_body import InvalidFrame
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import (
+    HEADER_BYTES,
+    REQUESTED_ACK,
+    SIGNAL_CANCEL,
+    MalformedFrame,
+    encode_frame,
+    is_command,
+    read_varint,
+    split_frames,
+    unpack_header,
+)
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.session import PROTOCOL_VIOLATION
+
+BAD_CALL, UNKNOWN_TARGET = 400, 404
+_STORED_IN_SESSIONS = frozenset(map(int, (*RULES, *PARSERS)))
+_LISTS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST)))
+_STORED_FOR_RESTATE = frozenset(code for code in _STORED_IN_SESSIONS if code < M.SIGNAL) - _LISTS
+_COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
+_COMMANDS = frozenset(filter(is_command, _STORED_IN_SESSIONS))
+_SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
+_RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
+_RUN_COMPLETION = int(M.RUN_COMPLETION)
+_RECURRING = frozenset({_RUN, int(M.END)})
+"""Frames that hold no data of the invocation, so that all invocations of a handler send the same ones."""
+RECURRING_BYTES_MAX = 128
+AWAITED_MAX = 1_000
+"""Most AwaitingOn frames in a row, without other activity. More would only waste the node's time."""
+AWAITED_BYTES_MAX = 16 * 1024
+"""A larger AwaitingOn frame is ignored."""
+
+NOTE_CHARACTERS_MAX = 1_000
+LOG_BYTES_MAX = 64 * 1024
+"""Largest Log frame that is stored. Our SDK sends no larger ones, and a truncated frame can't be read."""
+
+
+class Received(msgspec.Struct, gc=False):
+    """The frames that arrived for one attempt in one flush."""
+
+    stored: list[StoredFrame] = []
+    logged: list[StoredFrame] = []  # Log frames. They are stored too, but don't count as progress of the handler.
+    commands: int = 0
+    is_progress: bool = False  # Whatever the commands are, the retry count restarts from zero.
+    outputs: int = 0  # Output commands. They are not progress: an attempt could fail after its Output forever.
+    acks: list[bytes] = []  # The frames to send to the endpoint when these frames are stored.
+    ended: bool = False  # No frame may follow. Without `error` or `reset`, the last stored frame ends the attempt.
+    error: pb.ErrorMessage | None = None
+    reset: ep.Reset | None = None
+    granted: int = 0  # Bytes of credit that the endpoint granted.
+    control_bytes: int = 0  # Bytes that are not stored, so their credit is returned immediately.
+    size: int = 0  # Bytes that are stored.
+    non_journal_bytes: int = 0  # The part of `size` that does not go into the journal.
+    has_step_report: bool = False
+    parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
+    running_threads: list[int] = []  # Steps that have ended while their threads still run.
+
+
+class FrameReader(msgspec.Struct, eq=False):
+    """What the endpoint has said in one attempt. Only its own methods change it."""
+
+    invocation: Invocation
+    resolved: ResolvedHandler
+    protocol: int  # As in `Attempt`.
+    stream: AttemptStream
+    catalog: Callable[[], Catalog]
+    commands: int  # The commands of the journal, including those that were read and are not stored yet.
+    reads_lists: bool  # Frames for the app may need the items of lists; see `list_items`.
+    trace: AttemptTrace | None
+    earlier_output: bytes | None  # The Output of an earlier attempt that failed; this one may repeat it once.
+    awaiting: pb.Future | None = None  # The futures that the handler last reported waiting for.
+    note: str = ""  # The endpoint's explanation of why the steps don't start.
+    open_steps: int = 0  # Steps that have started and have no outcome yet.
+    unacknowledged_steps: int = 0  # Proposed outcomes that the endpoint retains until they are acknowledged.
+    has_called: bool = False
+    _awaiting_frames: int = 0  # AwaitingOn frames since the last other activity.
+    _has_step_limits: bool = False  # One of the steps has requested a permit.
+    _has_output: bool = False
+    _completions: dict[int, int] = {}
+    """By completion id, the type of the command that announced it. For a step whose outcome was proposed, the value is
+    `_ACK` if the endpoint asked for an acknowledgement, and `_PROPOSAL` otherwise."""
+
+    @property
+    def awaited(self) -> pb.Future | None:
+        """The signals that the handler waits for, as a flat list. Its other waits can be derived from the journal."""
+        found, pending = pb.Future(), [] if self.awaiting is None else [self.awaiting]
+        while pending:
+            node = pending.pop()
+            pending.extend(node.nested_futures)
+            found.waiting_signals.extend(each for each in node.waiting_signals if each != SIGNAL_CANCEL)
+            found.waiting_named_signals.extend(node.waiting_named_signals)
+        return None if self.awaiting is None else found
+
+    def update(self, invocation: Invocation) -> None:
+        """Continue with a newer row of the invocation."""
+        self.invocation = invocation
+
+    def allow_awaiting(self) -> None:
+        """Restart the count of AwaitingOn frames in a row, because something else has happened or time has passed."""
+        self._awaiting_frames = 0
+
+    def read(self, data: bytes) -> Received:
+        """Parse and validate all frames of a flush. If one is invalid, raise FrameRefused, and none is stored."""
+        received = Received()
+        handler = self.invocation.target.type
+        storable = _STORED_FOR_RESTATE if self.protocol else _STORED_IN_SESSIONS
+        try:
+            for code, flags, body in split_frames(data):
+                if received.ended:
+                    raise self._refused(received, code, f"message type 0x{code:04x} after the end of the attempt")
+                if code not in storable:
+                    self._read_control(received, code, body)
+                    continue
+                if code in _RECURRING and len(body) <= RECURRING_BYTES_MAX:
+                    frame = _parse_recurring(code, body, handler)
+                else:
+                    frame = ParsedFrame(code, body, None, validate(code, body, handler))
+                if code in _READERS:
+                    checked = _READERS[code](self, received, frame, flags)
+                    if checked is None:
+                        received.control_bytes += HEADER_BYTES + len(body)
+                        continue
+                    frame = checked
+                received.stored.append(frame)
+                if code in _COMMANDS:
+                    if flags & REQUESTED_ACK:
+                        ack = pb.CommandAckMessage(command_index=self.commands + received.commands)
+                        received.acks.append(encode_frame(M.COMMAND_ACK, ack.SerializeToString()))
+                    received.commands += 1
+                elif code > _SIGNAL:
+                    received.non_journal_bytes += HEADER_BYTES + len(body)
+        except InvalidFrame as error:
+            refused = self._refused(received, code, str(error))
+            if isinstance(error, TooDeep):
+                refused.failed = replace(refused.failed, then=Pause())
+            raise refused from error
+        except MalformedFrame as error:
+            raise FrameRefused(PROTOCOL_VIOLATION, f"the endpoint sent a malformed frame: {error}") from error
+        except DecodeError as error:
+            raise FrameRefused(PROTOCOL_VIOLATION, f"the endpoint sent an undecodable message: {error}") from error
+        self.commands += received.commands
+        if received.stored or received.logged:
+            self._awaiting_frames = 0
+        return received
+
+    def acknowledge_steps(self, notifications: bytes) -> bytes:
+        """Replace the outcome of each step that the endpoint has retained with an acknowledgement."""
+        parts: list[bytes] = []
+        position = 0
+        while position < len(notifications):
+            code, _, length = unpack_header(notifications, position)
+            head, start = position, position + HEADER_BYTES
+            position = start + length
+            if code == _RUN_COMPLETION:
+                number = read_varint(notifications, start + 1)[0]  # The body starts with the completion id.
+                if self._completions.get(number) == _ACK:
+                    self.unacknowledged_steps -= 1
+                    parts.append(_acknowledgement(number))
+                    continue
+            parts.append(notifications[head:position])
+        return b"".join(parts)
+
+    # Each reader below checks a valid frame against the attempt so far. It returns the frame to store, or None to
+    # drop it, and raises InvalidFrame or FrameRefused.
+
+    def _read_command(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Record the command's completion ids. A result for an id that is used twice would be lost silently."""
+        code = frame.type
+        for field in _COMPLETION_FIELDS[code]:
+            number = getattr(frame.message, field)
+            if number == 0 or number in self._completions:
+                raise _bad_completion_id(code, field, number)
+            self._completions[number] = code
+        return frame
+
+    def _read_run(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        number = frame.message.result_completion_id
+        if not number or number in self._completions:
+            raise _bad_completion_id(_RUN, "result_completion_id", number)
+        self._completions[number] = _RUN
+        self.open_steps += 1
+        return frame
+
+    def _read_proposal(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        number = frame.message.step
+        announced = self._completions.get(number)
+        if announced == _RUN:
+            self.open_steps -= 1
+        # Steps of earlier attempts are in the journal, which is not parsed here; a first attempt has none.
+        elif announced is not None or self.invocation.commands <= 1:
+            problem = "was proposed before" if announced in (_PROPOSAL, _ACK) else "belongs to no durable step"
+            raise InvalidFrame(f"the outcome of step {number} {problem}")
+        if flags & REQUESTED_ACK and (not self.protocol or self.protocol >= WITH_ACKS):
+            self._completions[number] = _ACK
+            self.unacknowledged_steps += 1
+        else:
+            self._completions[number] = _PROPOSAL
+        self.stream.on_step_outcome(number)
+        return frame
+
+    def _read_attach(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self.has_called = True
+        return self._read_command(received, frame, flags)
+
+    def _read_list(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self.reads_lists = not self.stream.defers_input
+        return self._read_command(received, frame, flags)
+
+    def _read_call(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Resolve the callee, so that the log records its target and options as of this moment."""
+        self._read_command(received, frame, flags)
+        message = frame.message
+        self.has_called = self.has_called or type(message) is pb.CallCommandMessage
+        idempotency_key = message.idempotency_key if message.HasField("idempotency_key") else None
+        try:
+            call = self.catalog().call_of(message, idempotency_key, may_be_empty=self.protocol > 0)
+        except CatalogError as error:
+            what = f"it calls {message.service_name[:80]}/{message.handler_name[:80]}: {error.message}"
+            status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
+            raise self._refused(received, frame.type, what, status, message.name) from error
+        if self.trace is not None:
+            call = replace(call, trace=self.trace.for_callees)
+        return ParsedFrame(frame.type, frame.body, call, message)
+
+    def _read_step_limit(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        message, catalog, target = frame.message, self.catalog(), self.invocation.target
+        latest = catalog.services.get(target.service)
+        is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
+        try:
+            flow = catalog.flows.of_step(message.limit, is_latest=is_latest) if message.limit else None
+        except BadFlow as error:
+            raise InvalidFrame(f"StepLimit: {error}") from error
+        if flow is not None and message.HasField("weight"):
+            self._check_weight(flow.uses[0].name)
+        if not message.thread_runs and not self.stream.on_step_limit(message.step, is_request=bool(message.limit)):
+            return None
+        if flow is not None:
+            self._has_step_limits = True
+            frame = replace(frame, resolved=ResolvedCall(target, flow=flow))
+        if message.thread_runs:
+            if not (self.invocation.permits_held or self.invocation.steps or self._has_step_limits):
+                return None  # There is no permit to retain.
+            received.running_threads.append(message.step)
+        return frame
+
+    def _check_weight(self, limit: str) -> None:
+        """Refuse a weight under a limit that the handler holds. Its step could queue behind calls that wait for it."""
+        flow = self.invocation.flow
+        if flow is not None and any(use.name == limit for use in flow.uses):
+            problem = f"a step has a weight under the limit {limit}, which its handler is under too"
+            refused = FrameRefused(BAD_CALL, f"{problem}; put that limit only on the step")
+            refused.failed = replace(refused.failed, then=Pause())
+            raise refused
+
+    def _read_step_start(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        return frame if self.stream.on_step_start(frame.message.step, frame.message.token) else None
+
+    def _read_step_progress(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if ack := self.stream.acknowledge_progress(frame.message.step):
+            received.acks.append(ack)
+        return frame
+
+    def _read_step_report(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        received.has_step_report = True
+        return frame
+
+    def _read_output(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        if frame.body == self.earlier_output:
+            self.earlier_output = None
+            return None
+        if not self.protocol and (self._has_output or self.invocation.output_index):  # For Restate, the last counts.
+            raise InvalidFrame("Output: the invocation already has one")
+        self._has_output = True
+        received.outputs += 1
+        return frame
+
+    def _read_end(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if not (self._has_output or self.invocation.output_index):
+            raise InvalidFrame("End: there was no Output before it")
+        received.ended = True
+        return frame
+
+    def _read_suspension(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if self.invocation.commands == 1:  # Otherwise an earlier attempt may have announced the completion.
+            unknown = [number for number in frame.message.completions if number not in self._completions]
+            if unknown:
+                raise InvalidFrame(f"Suspension: completion {min(unknown)} belongs to no command")
+        received.ended = True
+        return frame
+
+    def _read_checkpoint(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        received.ended = True
+        return frame
+
+    def _read_control(self, received: Received, code: int, body: bytes) -> None:
+        """Read a frame that does not change the invocation. Raises InvalidFrame, DecodeError."""
+        if self.protocol and code > _SIGNAL:
+            raise InvalidFrame(f"message type 0x{code:04x} is not part of the service protocol")
+        if code == _LOG:
+            received.logged.append(StoredFrame(code, body[:LOG_BYTES_MAX]))
+            received.control_bytes += max(0, len(body) - LOG_BYTES_MAX)
+            return
+        received.control_bytes += HEADER_BYTES + len(body)
+        if code == _AWAITING_ON:
+            self._awaiting_frames += 1
+            if self._awaiting_frames > AWAITED_MAX:
+                raise InvalidFrame(f"more than {AWAITED_MAX} AwaitingOn frames in a row")
+            awaiting = (_parse_recurring_awaiting if len(body) <= RECURRING_BYTES_MAX else _parse_awaiting)(body)
+            if isinstance(awaiting, str):
+                self.note = awaiting
+            else:
+                self.awaiting = awaiting
+        elif code == M.CREDIT:
+            received.granted += ep.Credit.FromString(body).bytes
+        elif code == M.HALF_CLOSE and self.stream.may_park:
+            received.parks = True
+        elif code == M.ERROR:
+            received.error, received.ended = pb.ErrorMessage.FromString(body), True
+        elif code == M.RESET:
+            received.reset, received.ended = ep.Reset.FromString(body), True
+        else:
+            raise InvalidFrame(f"message type 0x{code:04x} is not one that an endpoint may send")
+
+    def _refused(
+        self, received: Received, code: int, what: str, status: int = PROTOCOL_VIOLATION, name: str = ""
+    ) -> FrameRefused:
+        """Return the error for a refused frame of type ``code``. If it is a command, the failure names it."""
+        related = (self.commands + received.commands, name, code) if is_command(code) else (-1, "", -1)
+        return FrameRefused(status, f"the endpoint's frame was refused: {what}", related)
+
+
+def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:
+    problem = "is used twice" if number else "is not set; they count from 1"
+    return InvalidFrame(f"{M(code).name}: {field} {number} {problem}")
+
+
+@lru_cache(maxsize=1_024)
+def _parse_recurring(code: int, body: bytes, handler: HandlerType) -> ParsedFrame:
+    """Parse a frame of `_RECURRING`. The result is shared, so its message must not be changed. Raises InvalidFrame."""
+    return ParsedFrame(code, body, None, validate(code, body, handler))
+
+
+@lru_cache(maxsize=1_024)
+def _acknowledgement(step: int) -> bytes:
+    return encode_frame(_ACK, pb.Notification(completion_id=step).SerializeToString())  # Both have it in field 1.
+
+
+def _parse_awaiting(body: bytes) -> pb.Future | str | None:
+    """Return the futures in an AwaitingOn frame, None if they are too many, or the note of a step's heartbeat. Raises
+    DecodeError."""
+    message = pb.AwaitingOnMessage.FromString(body)
+    if not message.HasField("awaiting_on"):
+        return message.note[:NOTE_CHARACTERS_MAX]
+    return message.awaiting_on if len(body) <= AWAITED_BYTES_MAX else None
+
+
+_parse_recurring_awaiting = lru_cache(maxsize=1_024)(_parse_awaiting)
+"""All invocations of a handler report the same waits. The result is shared, so it must not be changed."""
+
+
+_READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | None]] = {
+    **dict.fromkeys(_COMPLETION_FIELDS, FrameReader._read_command),
+    M.RUN: FrameReader._read_run,
+    M.PROPOSE_RUN_COMPLETION: FrameReader._read_proposal,
+    M.ATTACH_INVOCATION: FrameReader._read_attach,
+    M.READ_LIST: FrameReader._read_list,
+    M.CALL: FrameReader._read_call,
+    M.ONE_WAY_CALL: FrameReader._read_call,
+    M.STEP_LIMIT: FrameReader._read_step_limit,
+    M.STEP_REPORT: FrameReader._read_step_report,
+    M.STEP_START: FrameReader._read_step_start,
+    M.STEP_PROGRESS: FrameReader._read_step_progress,
+    M.OUTPUT: FrameReader._read_output,
+    M.END: FrameReader._read_end,
+    M.SUSPENSION: FrameReader._read_suspension,
+    M.CHECKPOINT: FrameReader._read_checkpoint,
+}

@@ -1558,7 +1558,7 @@ Global___StepDetails: _TypeAlias = StepDetails  # noqa: Y015
 
 @_typing.final
 class IssuedAt(_message.Message):
-    """Extra fields that the Python SDK appends to its commands, for diagnostics: where in the handler's code each was
+    """Extra fields that the Python SDK appends to its commands, such as where in the handler's code each was
     issued. Other readers skip them as unknown fields.
     """
 
@@ -1566,19 +1566,23 @@ class IssuedAt(_message.Message):
 
     PLACE_FIELD_NUMBER: _builtins.int
     STACKTRACE_FIELD_NUMBER: _builtins.int
+    RULES_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
     """of the failure that an Output holds"""
+    rules: _builtins.int
+    """in the first command after the input: the version of the SDK's behaviour that replay needs"""
     def __init__(
         self,
         *,
         place: _builtins.str = ...,
         stacktrace: _builtins.str = ...,
+        rules: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "stacktrace", b"stacktrace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "rules", b"rules", "stacktrace", b"stacktrace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

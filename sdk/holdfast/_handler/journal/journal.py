@@ -43,6 +43,7 @@ from holdfast._handler.journal.mismatch import (
     is_same,
     same,
 )
+from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, rules_of
 from holdfast._handler.journal.signals import Signals
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._sdk_logger import SdkLogger
@@ -113,6 +114,7 @@ class Journal:
         "out",
         "owner",
         "proposed",
+        "rules",
         "signals",
         "urgent",
     )
@@ -120,6 +122,8 @@ class Journal:
     def __init__(self, invocation_id: str, command_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.invocation_id = invocation_id
         self.command_bytes_max = command_bytes_max
+        self.rules = CURRENT_RULES
+        """The rules under which the invocation began; see `rules`. Valid once the known entries are loaded."""
         self.out: list[bytes] = []
         """Frames to send; the caller removes them with `take_outgoing`."""
         self.urgent = False
@@ -160,8 +164,12 @@ class Journal:
     # ---------------------------------------------------------------- from the node
 
     def load(self, code: int, body: bytes) -> None:
-        """Take a recorded entry, in journal order, before the handler starts."""
+        """Take a recorded entry, in journal order, before the handler starts. Raises DecodeError, ProtocolError."""
         if is_command(code):
+            if not self._recorded:
+                self.rules = rules_of(body)
+                if self.rules > CURRENT_RULES:
+                    raise ProtocolError("a later release of the SDK began this invocation: upgrade the app's SDK")
             self._recorded.append((code, body))
             self.commands_left += 1
             self._pass_patches()
@@ -253,12 +261,14 @@ class Journal:
             return self._replay(code, message, body)
         if place is None:
             place = issued_at(depth + 2)
+        position = self._position
+        if not position:
+            place += RULES_FIELD
         size = len(place) + len(body)
         if size > self.command_bytes_max:
             raise TerminalError(
                 f"{describe(code, b'')} holds {size} bytes, the limit is {self.command_bytes_max}", code=413
             )
-        position = self._position
         self._position = self.command_index = position + 1
         if position == LONG_JOURNAL_COMMANDS:
             logger.warning(

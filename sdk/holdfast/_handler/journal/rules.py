@@ -1,0 +1,25 @@
+"""The versions of the SDK's behaviour that replay depends on, and how a journal records its version.
+
+A handler's commands depend on how the SDK delivers cancellations and signals, so an invocation must keep the *rules*
+under which it began. The journal's first command carries their number in an extra field (`IssuedAt.rules`). Nodes store
+the field without reading it, so any release of the node will do. A journal without commands gets the current rules:
+that of a new invocation, after a checkpoint, and after a restart from the input.
+"""
+
+from __future__ import annotations
+
+from holdfast_proto.protocol_pb2 import IssuedAt
+
+FUTURE_RULES = 0
+"""A cancellation fails the awaited futures, a saga waits only for steps, and a signal goes to the oldest future."""
+TASK_RULES = 1
+"""A cancellation cancels the handler's task, a saga waits for all that it began, and a signal goes to a future that
+is read."""
+CURRENT_RULES = TASK_RULES
+RULES_FIELD = IssuedAt(rules=CURRENT_RULES).SerializeToString()
+"""What the first command of a new journal ends with."""
+
+
+def rules_of(first_command: bytes) -> int:
+    """Return the rules of the journal that starts with this command. Raises DecodeError."""
+    return IssuedAt.FromString(first_command).rules

@@ -1,9 +1,9 @@
 """Fixtures that return the URL of an empty store."""
 
-import os
-
 import pytest
 
+from tests.cluster.backup.fake_cloud import isolate
+from tests.system.backup.azurite import CONTAINER, azure_server
 from tests.system.backup.seaweed import BUCKET, s3_server
 
 
@@ -15,11 +15,20 @@ def s3_environment(tmp_path_factory):
 
 @pytest.fixture
 def s3(s3_environment, monkeypatch, tmp_path):
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in s3_environment.items():
-        monkeypatch.setenv(name, value)
+    isolate(monkeypatch, **s3_environment)
     return f"s3://{BUCKET}/{tmp_path.name}"
+
+
+@pytest.fixture(scope="package")
+def azure_environment(tmp_path_factory):
+    with azure_server(tmp_path_factory.mktemp("azurite")) as environment:
+        yield environment
+
+
+@pytest.fixture
+def azure(azure_environment, monkeypatch, tmp_path):
+    isolate(monkeypatch, **azure_environment)
+    return f"az://{CONTAINER}/{tmp_path.name}"
 
 
 @pytest.fixture

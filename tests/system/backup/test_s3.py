@@ -48,7 +48,7 @@ async def test_interrupted_uploads_and_downloads_lose_and_damage_nothing(s3, tmp
         assert await site.restored() == names
 
 
-@pytest.mark.parametrize("kind", ["folder", "s3"])
+@pytest.mark.parametrize("kind", ["folder", "s3", "azure"])
 def test_a_store_never_overwrites_and_lists_in_order(kind, request):
     store = open_store(request.getfixturevalue(kind))
     store.prepare()

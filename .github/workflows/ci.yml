@@ -32,6 +32,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2  # `make test` installs its S3 server with it.
         with:
           init-shell: none
-      - name: Install the programs that tests start
+      - name: Install the programs that tests start  # They include npm, with which `make test` installs Azurite.
         run: sudo env "PATH=$PATH" tests/install-tools.sh
       - run: .ci/run

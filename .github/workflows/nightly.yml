@@ -1,0 +1,40 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"  # Not on the hour, when scheduled runs are delayed most.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}
+
+jobs:
+  test:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-long, oldest]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0  # The upgrade tests run earlier releases from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"  # The oldest dependencies have no wheels for later versions.
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2  # `make test-long` installs its S3 server with it.
+        if: matrix.target == 'test-long'
+        with:
+          init-shell: none
+      - name: Install the programs that tests start
+        run: sudo env "PATH=$PATH" tests/install-tools.sh
+      # With CI=true, which the runner sets, a test that is skipped for a missing tool fails.
+      - run: make ${{ matrix.target }} </dev/null

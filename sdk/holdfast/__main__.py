@@ -2,19 +2,23 @@
 
 TARGET is FILE:ATTRIBUTE or MODULE:ATTRIBUTE; the attribute is a service, or a list of services. The server listens on
 HOLDFAST_BIND, as `holdfast.serve` does. `holdfast dev` uses this for apps that do not call ``serve`` themselves.
+
+``python -m holdfast health [--ready]`` exits with 0 if the app that reports to HOLDFAST_HEALTH_FILE is alive, or ready.
 """
 
 from __future__ import annotations
 
 import importlib
 import importlib.util
+import os
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-USAGE = "usage: python -m holdfast serve FILE:ATTRIBUTE or MODULE:ATTRIBUTE"
+USAGE = """usage: python -m holdfast serve FILE:ATTRIBUTE or MODULE:ATTRIBUTE
+       python -m holdfast health [--ready]"""
 EXIT_USAGE = 2
 
 
@@ -71,7 +75,26 @@ def _load(place: str) -> ModuleType:
     return module
 
 
+def check_health(must_be_ready: bool) -> int:
+    from holdfast._process import health
+    from holdfast.errors import DefinitionError
+
+    try:
+        path = health.health_path(os.environ)
+        if path is None:
+            raise DefinitionError(f"set {health.VARIABLE} to the same path for the app and for this command")
+    except DefinitionError as error:
+        print(f"holdfast: {error}", file=sys.stderr)
+        return EXIT_USAGE
+    problem = health.find_problem(path, must_be_ready)
+    if problem is not None:
+        print(f"holdfast: {problem}", file=sys.stderr)
+    return int(problem is not None)
+
+
 def main(arguments: list[str]) -> int:
+    if arguments in (["health"], ["health", "--ready"]):
+        return check_health(must_be_ready="--ready" in arguments)
     if len(arguments) != 2 or arguments[0] != "serve":
         print(USAGE, file=sys.stderr)
         return EXIT_USAGE

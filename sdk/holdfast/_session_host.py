@@ -49,6 +49,11 @@ class SessionHost(ABC):
         """The number of attempts in all sessions."""
         return sum(session.calls for session in self._sessions)
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether a node can send it attempts."""
+        return not self._draining and (bool(self._servers) or any(session.ready for session in self._sessions))
+
     async def drain(self, seconds: float) -> None:
         """Refuse new attempts, suspend the waiting ones, give the others ``seconds`` to finish, then end
         all sessions."""

@@ -85,14 +85,14 @@ def test_compose_accepts_the_three_nodes() -> None:
     assert_accepted("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
 
 
-@pytest.mark.parametrize("name", ["holdfast", "app"])
+@pytest.mark.parametrize("name", ["holdfast", "app", "worker"])
 def test_kubernetes_accepts_the_manifests(name: str) -> None:
     assert_accepted("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / f"{name}.yaml")
 
 
 def test_kubernetes_service_links_are_disabled() -> None:
     """With service links, Kubernetes would set variables such as HOLDFAST_PORT, which look like settings."""
-    for name in ("holdfast", "app"):
+    for name in ("holdfast", "app", "worker"):
         for document in yaml.safe_load_all((DEPLOY / "kubernetes" / f"{name}.yaml").read_text()):
             if "template" in document["spec"]:
                 assert document["spec"]["template"]["spec"]["enableServiceLinks"] is False

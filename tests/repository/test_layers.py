@@ -24,7 +24,7 @@ FOLDERS = {
         "http routing coordination config security ui metrics public_log placement backup recovery sources mcp "
         "tracing ingress admin sql rest workers node cli"
     ),
-    "holdfast": "_values _handler _client _worker _http _log agents django testing",
+    "holdfast": "_values _handler _client _process _worker _http _log agents django testing",
 }
 
 # Folders that use no clock, socket, file, thread or random source.

@@ -40,6 +40,8 @@ class AttemptEnvironment:
     monotonic_ms: Callable[[], int] = monotonic_ms
     suspends_eagerly: bool = False
     """Suspend on request even if a step's result is about to arrive. Tests use this to replay at every await."""
+    on_completed: Callable[[], None] | None = None
+    """Called when an attempt in a session has run its invocation to the end."""
     held: HeldCommands = field(init=False)
     slices: TimeSlices = field(init=False)
     failures: FailureLog = field(default_factory=FailureLog)

@@ -42,6 +42,9 @@ class Command(BaseCommand):
             default=HANDLER_THREADS_MAX,
             help="most plain def handlers in memory (default: %(default)s)",
         )
+        parser.add_argument("--processes", type=int, help="number of worker processes (default: this one alone)")
+        parser.add_argument("--memory-max", metavar="SIZE", help="replace a process that occupies more, as in 2GiB")
+        parser.add_argument("--calls-max", type=int, help="replace a process that has completed this many calls")
         parser.add_argument(
             "--shutdown-deadline",
             type=duration,
@@ -70,6 +73,9 @@ class Command(BaseCommand):
                 step_threads=options["step_threads"],
                 handler_threads=options["handler_threads"],
                 shutdown_deadline=options["shutdown_deadline"],
+                processes=options["processes"],
+                memory_max=options["memory_max"],
+                calls_max=options["calls_max"],
             )
         except (DefinitionError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error

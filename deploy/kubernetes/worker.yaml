@@ -1,0 +1,71 @@
+# The workers of version 1 of an app, `orders`. They connect to the nodes of holdfast.yaml and open no port.
+#   holdfast token orders --role worker --service orders --file tokens.toml > worker.token   (then update holdfast-tokens)
+#   kubectl create secret generic orders-token --from-file=worker.token
+# To deploy the next version beside it: sed 's/orders-v1/orders-v2/; s/orders:1/orders:2/' worker.yaml | kubectl apply -f -
+# When `holdfast deployments list --drained` shows the old one: kubectl delete deployment,hpa orders-v1
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: orders-v1
+  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+spec: # without `replicas`, which the autoscaler sets
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {app.kubernetes.io/version: orders-v1}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: orders
+          image: orders:1
+          env:
+            - {name: HOLDFAST_CONNECT, value: "holdfast:8081"}
+            - {name: HOLDFAST_VERSION, value: orders-v1}
+            - {name: HOLDFAST_CA, value: /holdfast/ca.crt}
+            - {name: HOLDFAST_TOKEN_FILE, value: /token/worker.token}
+            - {name: HOLDFAST_PROCESSES, value: "2"}
+            - {name: HOLDFAST_MEMORY_MAX, value: 400MiB} # four processes run while both are replaced
+            - {name: HOLDFAST_HEALTH_FILE, value: /health/worker}
+          startupProbe:
+            exec: {command: [python, -m, holdfast, health]}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 60
+          readinessProbe: # a rollout waits until the new pod has reached the cluster
+            exec: {command: [python, -m, holdfast, health, --ready]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          livenessProbe: # allow more than your longest step that holds the GIL; this allows five minutes
+            exec: {command: [python, -m, holdfast, health]}
+            periodSeconds: 30
+            timeoutSeconds: 10
+            failureThreshold: 10
+          resources:
+            requests: {cpu: "2", memory: 1Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: holdfast, mountPath: /holdfast, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
+            - {name: health, mountPath: /health}
+      volumes:
+        - name: holdfast
+          secret: {secretName: holdfast-tls, items: [{key: ca.crt, path: ca.crt}]}
+        - name: token
+          secret: {secretName: orders-token, defaultMode: 288} # 0440
+        - name: health
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}

@@ -1,0 +1,94 @@
+"""The health probe of a served app: a file that the app rewrites, and the check that reads it.
+
+A worker opens no port, so a platform probes it by running ``python -m holdfast health`` beside it. The file holds the
+app's `Health`, and its modification time shows that the event loop still runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Mapping
+from enum import StrEnum
+from pathlib import Path
+
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import DefinitionError
+from holdfast_proto import text
+
+logger = SdkLogger()
+
+VARIABLE = "HOLDFAST_HEALTH_FILE"
+REPORT_SECONDS = 1.0
+SILENT_SECONDS_MAX = 30.0
+"""An event loop that has not run for this long counts as hung. A step that holds the GIL stops the loop too."""
+
+
+class Health(StrEnum):
+    CONNECTING = "connecting"  # alive, but no node can send it work
+    READY = "ready"
+    DRAINING = "draining"  # it takes no new work, and exits when the rest is finished
+
+
+def health_path(environment: Mapping[str, str]) -> Path | None:
+    """Return the path that the environment names, or None. Raises DefinitionError."""
+    try:
+        given = text.file_path(environment.get(VARIABLE, ""))
+    except text.Unreadable as error:
+        raise DefinitionError(f"{VARIABLE}: {error}") from None
+    return Path(given).absolute() if given else None
+
+
+def open_health_file(environment: Mapping[str, str]) -> contextlib.AbstractContextManager[HealthFile | None]:
+    """Create the file that the environment names, and delete it on exit. Raises DefinitionError."""
+    path = health_path(environment)
+    return contextlib.nullcontext() if path is None else contextlib.closing(HealthFile(path))
+
+
+class HealthFile:
+    def __init__(self, path: Path) -> None:
+        """Create the file. Raises DefinitionError."""
+        self._path = path
+        self._has_warned = False
+        try:
+            self._write(Health.CONNECTING)
+        except OSError as error:
+            raise DefinitionError(f"{VARIABLE} can't be written: {error}") from None
+
+    def report(self, health: Health) -> None:
+        """Rewrite the file. If that fails, the file grows old and the probe fails, but running steps go on."""
+        try:
+            self._write(health)
+        except OSError as error:
+            if not self._has_warned:
+                logger.warning("%s can't be written, so the health probe will fail: %s", VARIABLE, error)
+            self._has_warned = True
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):  # A file that stays fails the probe by its age.
+            self._path.unlink()
+
+    def _write(self, health: Health) -> None:
+        if self._path.exists() and not self._path.is_file():
+            raise OSError(f"{self._path} is not a regular file")
+        draft = self._path.with_name(f"{self._path.name}.{os.getpid()}")
+        draft.write_text(f"{health}\n")
+        draft.replace(self._path)
+
+
+def find_problem(path: Path, must_be_ready: bool) -> str | None:
+    """Return why the app that reports to ``path`` is not alive, or not ready; None if it is."""
+    try:
+        silent_seconds = time.time() - path.stat().st_mtime
+        with path.open(errors="replace") as file:
+            health = Health(file.read(100).strip())
+    except FileNotFoundError:
+        return f"the app is not running: there is no {path}"
+    except (OSError, ValueError) as error:
+        return f"{path} is not the health file of an app: {error}"
+    if silent_seconds > SILENT_SECONDS_MAX:
+        return f"the app is dead or hung: it has not reported for {silent_seconds:.0f} s"
+    if must_be_ready and health is not Health.READY:
+        return f"the app is {health}"
+    return None

@@ -1,0 +1,57 @@
+"""The options of `serve` that concern its processes. Environment variables override the arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from holdfast.errors import DefinitionError
+from holdfast_proto import text
+from holdfast_proto.quantity import BadQuantity, parse_size, plain_digits
+
+PROCESSES_MAX = 256
+"""Each process holds a session with every node, so a mistyped count would also burden the cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessOptions:
+    count: int | None = None
+    memory_bytes_max: int | None = None
+    calls_max: int | None = None
+
+    @property
+    def needs_supervisor(self) -> bool:
+        return self.count is not None or self.memory_bytes_max is not None or self.calls_max is not None
+
+
+def process_options(
+    processes: int | None, memory_max: int | str | None, calls_max: int | None, environment: Mapping[str, str]
+) -> ProcessOptions:
+    """Validate the arguments of `serve`. Raises DefinitionError."""
+
+    def chosen(argument: int | str | None, name: str) -> tuple[int | str | None, str]:
+        variable = f"HOLDFAST_{name.upper()}"
+        return text.strip_input(environment.get(variable, "")) or argument, f"{name} ({variable})"
+
+    count = _count(*chosen(processes, "processes"))
+    if count is not None and count > PROCESSES_MAX:
+        raise DefinitionError(f"processes (HOLDFAST_PROCESSES) is {count}, and the limit is {PROCESSES_MAX}")
+    return ProcessOptions(count, _size(*chosen(memory_max, "memory_max")), _count(*chosen(calls_max, "calls_max")))
+
+
+def _count(given: object, name: str) -> int | None:
+    if given is None:
+        return None
+    digits = plain_digits(text.strip_input(str(given)))
+    if not (digits.isascii() and digits.isdecimal() and len(digits) < 20 and int(digits) > 0):
+        raise DefinitionError(f"{name} must be a positive integer, got {given!r}")
+    return int(digits)
+
+
+def _size(given: int | str | None, name: str) -> int | None:
+    if not isinstance(given, str):
+        return _count(given, name)
+    try:
+        return _count(parse_size(given), name)
+    except BadQuantity as error:
+        raise DefinitionError(f"{name}: {error}") from None

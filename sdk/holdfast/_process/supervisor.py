@@ -1,0 +1,201 @@
+"""Keeps a number of worker processes running, and replaces those that die or retire.
+
+Each process runs the program's command line again. A fork would start faster, but its children would share the
+database connections that the program has opened, and could not use gRPC.
+
+The supervisor and a process share a socket. The process reports its `Health` there, and drains when the socket ends.
+So it also drains when the supervisor is killed, and a Ctrl-C, which a terminal sends to all of them, is not followed
+by a second signal.
+
+::
+
+    started ── first report ──▶ CONNECTING ◀──▶ READY ──▶ DRAINING ──▶ exited
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sys
+from dataclasses import dataclass
+
+from holdfast._process.health import REPORT_SECONDS, SILENT_SECONDS_MAX, Health, HealthFile
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import DefinitionError
+
+logger = SdkLogger()
+
+SOCKET_VARIABLE = "HOLDFAST_SUPERVISOR_SOCKET"
+REFUSED = "refused"
+"""The last report of a process that the cluster has refused. Its replacement would be refused too."""
+RESTART_PAUSE_SECONDS = 0.5
+FAILED_STARTS_MAX = 5
+"""The supervisor gives up when this many processes in a row have exited before their first report."""
+
+try:
+    _start_directory: str | None = os.getcwd()  # The program may change it before it calls `serve`.
+except OSError:
+    _start_directory = None
+
+
+@dataclass(eq=False, slots=True)
+class _Child:
+    process: asyncio.subprocess.Process
+    socket: asyncio.StreamWriter
+    reported_at: float
+    health: Health | None = None  # None until its first report
+
+
+class Supervisor:
+    def __init__(self, count: int, health_file: HealthFile | None) -> None:
+        """Raises DefinitionError if the program can't be run again."""
+        if sys.platform == "win32":
+            raise DefinitionError("processes, memory_max and calls_max are not supported on Windows")
+        if sys.argv[0] in ("", "-") or not sys.executable or sys.flags.interactive:
+            raise DefinitionError("processes, memory_max and calls_max run the program again, so it must be in a file")
+        self._count = count
+        self._health_file = health_file
+        self._children: dict[_Child, asyncio.Task[None]] = {}
+        self._changed = asyncio.Event()
+        self._status: int | None = None  # the exit status, once the supervisor is stopping
+        self._failed_starts = 0
+        self._has_served = False
+        self._paused_until = 0.0
+
+    async def run(self) -> int:
+        """Supervise until a signal arrives or the processes can't serve. Return the exit status."""
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, self._on_signal)
+        while self._status is None or self._children:
+            self._changed.clear()
+            while self._needs_process() and loop.time() >= self._paused_until:
+                await self._start_process()
+            self._report_health()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), min(REPORT_SECONDS, RESTART_PAUSE_SECONDS))
+        return self._status
+
+    def _needs_process(self) -> bool:
+        """A draining process is replaced at once, up to twice the count in all, as its steps may run for hours."""
+        serving = sum(child.health is not Health.DRAINING for child in self._children)
+        return self._status is None and serving < self._count and len(self._children) < 2 * self._count
+
+    async def _start_process(self) -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                process = await asyncio.create_subprocess_exec(
+                    sys.executable,
+                    *sys.orig_argv[1:],
+                    stdin=asyncio.subprocess.DEVNULL,
+                    pass_fds=[theirs.fileno()],
+                    env={**os.environ, SOCKET_VARIABLE: str(theirs.fileno())},
+                    cwd=_start_directory,
+                )
+            except OSError as error:
+                ours.close()
+                self._start_failed(f"a worker process can't be started: {error}")
+                return
+        reader, writer = await asyncio.open_connection(sock=ours)
+        child = _Child(process, writer, reported_at=asyncio.get_running_loop().time())
+        self._children[child] = asyncio.create_task(self._follow(child, reader))
+        if self._status is not None:
+            writer.write_eof()
+
+    async def _follow(self, child: _Child, reader: asyncio.StreamReader) -> None:
+        # The end of the socket does not mean much: a pool that the process has forked may hold it open.
+        reading = asyncio.create_task(self._read_reports(child, reader))
+        status = await child.process.wait()
+        await asyncio.wait((reading,), timeout=0.1)  # Its last report may not have been read yet.
+        reading.cancel()
+        child.socket.close()
+        del self._children[child]
+        self._changed.set()
+        ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        if self._status is not None or (child.health is Health.DRAINING and status == 0):
+            logger.debug("worker process %d %s", child.process.pid, ending)
+        elif child.health is None:
+            self._start_failed(f"worker process {child.process.pid} {ending} before it served")
+        else:
+            logger.error("worker process %d %s, and is replaced", child.process.pid, ending)
+
+    async def _read_reports(self, child: _Child, reader: asyncio.StreamReader) -> None:
+        with contextlib.suppress(ConnectionError):  # The process has died, which `_follow` reports.
+            async for line in reader:
+                report = line.decode().strip()
+                if report == REFUSED:
+                    self._stop(status=1)
+                    continue
+                if child.health is None:
+                    self._has_served, self._failed_starts = True, 0
+                if child.health != report:
+                    self._changed.set()
+                child.health, child.reported_at = Health(report), asyncio.get_running_loop().time()
+
+    def _start_failed(self, problem: str) -> None:
+        self._failed_starts += 1
+        self._paused_until = asyncio.get_running_loop().time() + RESTART_PAUSE_SECONDS * 2**self._failed_starts
+        if self._has_served and self._failed_starts < FAILED_STARTS_MAX:
+            logger.error("%s; another one is started", problem)
+        else:
+            logger.error("%s; stopping", problem)
+            self._stop(status=1)
+
+    def _on_signal(self) -> None:
+        if self._status is None:
+            logger.info("stopping: waiting for %d worker processes", len(self._children))
+            self._stop(status=0)
+            return
+        self._status = 1
+        for child in self._children:
+            with contextlib.suppress(ProcessLookupError):  # It has just exited.
+                child.process.kill()
+
+    def _stop(self, status: int) -> None:
+        if self._status is None:
+            self._status = status
+            for child in self._children:
+                with contextlib.suppress(OSError):  # It has just exited.
+                    child.socket.write_eof()
+            self._changed.set()
+
+    def _report_health(self) -> None:
+        """Report for all processes. The file grows old while one of them is hung, so the platform replaces them."""
+        silent_since = asyncio.get_running_loop().time() - SILENT_SECONDS_MAX
+        if self._health_file is None or any(
+            child.health is not None and child.reported_at < silent_since for child in self._children
+        ):
+            return
+        if self._status is not None:
+            self._health_file.report(Health.DRAINING)
+        elif any(child.health is Health.READY for child in self._children):
+            self._health_file.report(Health.READY)
+        else:
+            self._health_file.report(Health.CONNECTING)
+
+
+class SupervisorLink:
+    """A supervised process's end of the socket."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._socket = socket.socket(fileno=descriptor)
+        self._socket.set_inheritable(False)
+        self._socket.setblocking(False)
+
+    @classmethod
+    def inherited(cls) -> SupervisorLink | None:
+        """Return the link if a supervisor has started this process. Programs that this one starts don't inherit it."""
+        descriptor = os.environ.pop(SOCKET_VARIABLE, None)
+        return None if descriptor is None else cls(int(descriptor))
+
+    def report(self, health: str) -> None:
+        with contextlib.suppress(OSError):  # The supervisor is frozen, or it is gone and `wait_closed` returns.
+            self._socket.send(f"{health}\n".encode())
+
+    async def wait_closed(self) -> None:
+        with contextlib.suppress(ConnectionError):  # That ends the socket too.
+            await asyncio.get_running_loop().sock_recv(self._socket, 1)

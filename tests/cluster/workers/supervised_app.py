@@ -1,0 +1,36 @@
+"""A worker whose steps tell which process ran them. It changes its directory, as some programs do."""
+
+import os
+import time
+from pathlib import Path
+
+from holdfast import Context, Service, serve
+
+service = Service(os.environ["SERVICE"])
+leaked = []
+
+
+@service.handler
+async def pid(ctx: Context) -> int:
+    return await ctx.run(os.getpid)
+
+
+def leak_and_wait(directory: str) -> int:
+    leaked.append(b"x" * (200 << 20))
+    with Path(directory, "begun").open("a") as file:
+        file.write(f"{os.getpid()}\n")
+    while not Path(directory, "go").exists():
+        time.sleep(0.02)
+    return os.getpid()
+
+
+@service.handler
+async def leak(ctx: Context, directory: str) -> int:
+    return await ctx.run(leak_and_wait, directory)
+
+
+if __name__ == "__main__":
+    if "HOLDFAST_SUPERVISOR_SOCKET" in os.environ and "FAILS_AGAIN" in os.environ:
+        raise SystemExit("the address is in use")
+    os.chdir("/")
+    serve([service], shutdown_deadline=float(os.environ.get("DEADLINE", 30)))

@@ -1,0 +1,173 @@
+"""`serve` supervises worker processes, replaces them at their limits, and reports their health."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from examples.demo.processes import ROOT, Process, free_ports
+from holdfast import DefinitionError
+from holdfast.__main__ import main
+from holdfast._process.health import SILENT_SECONDS_MAX
+from holdfast._process.options import ProcessOptions, process_options
+from tests.cluster.workers.helpers import listed
+from tests.waiting import eventually
+
+COMMAND = [sys.executable, "tests/cluster/workers/supervised_app.py"]
+
+
+@pytest.fixture
+def environment(real, key, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_HEALTH_FILE", str(tmp_path / "health"))
+    return {"SERVICE": f"s{key}", "HOLDFAST_VERSION": key, "HOLDFAST_CONNECT": real.address}
+
+
+@pytest.fixture
+def start(real, key, environment, tmp_path):
+    started = []
+
+    def start(**variables):
+        process = Process("worker", COMMAND, tmp_path / "worker.log", environment | variables)
+        started.append(process)
+        process.start()
+        eventually(lambda: main(["health", "--ready"]) == 0, "the worker is ready", process=process)
+        return process
+
+    yield start
+    (tmp_path / "go").touch()
+    for process in started:
+        process.stop()
+        print(process.log.read_text())
+    for version in real.json("workers", "list")["versions"]:
+        if version["version"] == key:
+            real.done("deployments", "remove", version["deployment"]["id"], "--force", "--yes")
+
+
+def pids(real, key):
+    return {int(worker["name"].split(":")[1]) for worker in listed(real, key)}
+
+
+def has_exited(pid):
+    state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout
+    return not state.strip() or state.strip().startswith("Z")
+
+
+def call(real, key, handler, body=None):
+    response = real.client(90).request("POST", f"/s{key}/{handler}", body)
+    assert response.status == 200, response
+    return response.json()
+
+
+@pytest.mark.slow
+def test_a_dead_process_is_replaced_and_all_end_with_their_supervisor(real, key, start):
+    supervisor = start(HOLDFAST_PROCESSES="2")
+    first = eventually(lambda: len(found := pids(real, key)) == 2 and found, "two processes")
+    assert supervisor.pid not in first
+    os.kill(min(first), signal.SIGKILL)
+    second = eventually(lambda: len(found := pids(real, key)) == 2 and found != first and found, "a replacement")
+    assert max(first) in second
+    assert call(real, key, "pid") in second
+    supervisor.kill()
+    eventually(lambda: all(map(has_exited, second)), "the processes have drained")
+
+
+@pytest.mark.slow
+def test_a_process_is_replaced_after_its_calls(real, key, start):
+    supervisor = start(HOLDFAST_CALLS_MAX="2")
+    first, second, third = (call(real, key, "pid") for _ in range(3))
+    assert first == second != third
+    eventually(lambda: has_exited(first), "the first process has exited")
+    os.kill(supervisor.pid, signal.SIGTERM)
+    eventually(lambda: not supervisor.is_alive(), "the supervisor has exited")
+    supervisor.end(signal.SIGTERM)
+    assert has_exited(third)
+    assert "ERROR" not in supervisor.log.read_text()
+    assert main(["health"]) == 1
+
+
+@pytest.mark.slow
+def test_a_process_above_its_memory_finishes_its_step_beyond_the_shutdown_deadline(real, key, start, tmp_path):
+    start(HOLDFAST_MEMORY_MAX="200MiB", DEADLINE="0.1")
+    (first,) = pids(real, key)
+    with ThreadPoolExecutor(1) as pool:
+        leaking = pool.submit(call, real, key, "leak", str(tmp_path))
+        try:
+            eventually(lambda: pids(real, key) - {first}, "a replacement")
+            assert call(real, key, "pid") != first
+        finally:
+            (tmp_path / "go").touch()
+        assert leaking.result() == first
+    assert (tmp_path / "begun").read_text() == f"{first}\n"
+    eventually(lambda: has_exited(first), "the first process has exited")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"HOLDFAST_PROCESSES": "2", "FAILS_AGAIN": "1"}, "exited with status 1 before it served; stopping"),
+        ({"HOLDFAST_MEMORY_MAX": "1MiB"}, "but the program occupies"),
+    ],
+)
+def test_a_program_that_cannot_serve_exits(environment, variables, message):
+    ended = subprocess.run(
+        COMMAND, env=os.environ | environment | variables, cwd=ROOT, capture_output=True, text=True, timeout=90
+    )
+    assert ended.returncode == 1
+    assert message in ended.stderr
+
+
+@pytest.mark.slow
+def test_a_refused_process_stops_its_supervisor(start, environment):
+    start()
+    other_services = environment | {"SERVICE": "another", "HOLDFAST_PROCESSES": "1", "HOLDFAST_HEALTH_FILE": ""}
+    ended = subprocess.run(COMMAND, env=os.environ | other_services, cwd=ROOT, capture_output=True, timeout=90)
+    assert ended.returncode == 1
+
+
+@pytest.mark.slow
+def test_a_worker_without_a_node_is_alive_but_not_ready(environment, tmp_path):
+    closed = {"HOLDFAST_CONNECT": f"127.0.0.1:{free_ports(1)}"}
+    worker = Process("worker", COMMAND, tmp_path / "worker.log", environment | closed)
+    worker.start()
+    try:
+        eventually(lambda: "serving" in worker.log.read_text(), "the worker has started", process=worker)
+        assert (main(["health"]), main(["health", "--ready"])) == (0, 1)
+    finally:
+        worker.kill()
+    long_ago = time.time() - SILENT_SECONDS_MAX - 1
+    os.utime(tmp_path / "health", (long_ago, long_ago))
+    assert main(["health"]) == 1
+
+
+def test_the_probe_needs_its_variable(monkeypatch, capsys):
+    monkeypatch.delenv("HOLDFAST_HEALTH_FILE", raising=False)
+    assert main(["health"]) == 2
+    assert "HOLDFAST_HEALTH_FILE" in capsys.readouterr().err
+
+
+def test_variables_override_arguments():
+    given = {"HOLDFAST_PROCESSES": " 3 ", "HOLDFAST_MEMORY_MAX": "", "HOLDFAST_CALLS_MAX": "1_000"}
+    assert process_options(8, "2GiB", 5, given) == ProcessOptions(3, 2 << 30, 1000)
+    assert not process_options(None, None, None, {}).needs_supervisor
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [(0, None, None), (-1, None, None), (2.5, None, None), (True, None, None), (1000, None, None),
+     (None, "much", None), (None, 0, None), (None, None, 0), (None, None, "many")],
+)  # fmt: skip
+def test_bad_options_are_refused(arguments):
+    with pytest.raises(DefinitionError, match="HOLDFAST_"):
+        process_options(*arguments, {})
+
+
+def test_several_processes_need_a_worker(tmp_path):
+    environment = {"SERVICE": "dialled", "HOLDFAST_PROCESSES": "2", "HOLDFAST_BIND": "127.0.0.1:0"}
+    ended = subprocess.run(COMMAND, env=os.environ | environment, cwd=ROOT, capture_output=True, text=True, timeout=90)
+    assert ended.returncode == 1
+    assert "need a worker" in ended.stderr

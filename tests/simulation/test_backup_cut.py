@@ -1,7 +1,10 @@
 """The consistent cut of a restore, on logs that simulated clusters write while they move money between partitions.
 
-The nodes crash and their clocks differ by up to seconds. Each cut is given to a new simulated cluster, which must
-finish every transfer in it exactly once.
+The nodes crash, messages between partitions stall, and the clocks differ by up to seconds. Each cut is given to
+a new simulated cluster, which must finish every transfer in it exactly once.
+
+The stalls matter: only they keep a message in flight for longer than the outbox waits before it reports the ones
+before it, while other messages go back and forth.
 """
 
 import random
@@ -14,7 +17,9 @@ import pytest
 from holdfast_log.node.founding import NewWal
 from holdfast_log.types import EntryKind
 from holdfast_log.wal.identity import NodeIdentity, lock_directory
-from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
+from holdfast_partition_processor.leader import outbox
+from holdfast_partition_processor.leader.ordered_sender import OrderedSender
+from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -29,9 +34,10 @@ from holdfast_partition_processor.tables.memory_store import MemoryStorage, dige
 from tests.durations import short_and_long
 
 PARTITIONS = 3
-ACCOUNTS = [f"account-{number}" for number in range(8)]
-TRANSFERS = 30
-SECONDS = 3.0
+ACCOUNTS = [f"account-{number}" for number in range(16)]
+TRANSFERS = 60
+SECONDS = 2.0
+STALL_SECONDS_MAX = 4 * outbox.REPORT_SECONDS
 
 
 def transfer(rng, number):
@@ -54,6 +60,7 @@ class History:
         world = World(p.Plan(seed, round(SECONDS / p.STEP_SECONDS), settings, work, tuple(kills)))
         for node in world.nodes:
             node.wall_offset_ms = rng.randrange(-1_000, 1_000)
+            node._courier_delay = lambda: rng.uniform(0, STALL_SECONDS_MAX)
         self.logs = [[] for _ in range(PARTITIONS)]
         check = world.env.services.on_entry
 
@@ -92,7 +99,21 @@ class History:
             counts[replay.partition] += 1
         for replay, count in zip(replays, counts, strict=True):
             assert digest(replay.storage) == digest(self.tables(replay.partition, count))
+        assert not blocked_forever(replays)
         return counts, ahead_of_cut(replays)
+
+    def commands(self, partition, kind):
+        return [each for _, batch in self.batches[partition] for each in batch.commands if type(each) is kind]
+
+    def misnumbered_reports(self):
+        """Return the `OutboxShipped` commands whose number belongs to no message to their target."""
+        return [
+            report
+            for source in range(PARTITIONS)
+            for report in self.commands(source, c.OutboxShipped)
+            if (source, report.sequence)
+            not in {(each.source, each.sequence) for each in self.commands(report.target, c.Ingest)}
+        ]
 
     def count_until(self, partition, until_ms):
         later = (count for count, (_, batch) in enumerate(self.batches[partition]) if batch.now_ms > until_ms)
@@ -156,8 +177,45 @@ def test_every_transfer_in_a_restored_cut_finishes_exactly_once(seeds):
             held_back += counts != by_time
         whole = [len(log) for log in history.batches]
         assert history.cut(None, [0] * PARTITIONS, whole) == (whole, set()), "complete logs are restored completely"
+        assert not history.misnumbered_reports()
     assert held_back
     assert too_new
+
+
+@pytest.mark.slow
+@short_and_long("seeds", 3, 30)
+def test_logs_of_format_3_are_restored_completely_although_their_reports_name_other_targets_messages(
+    seeds, monkeypatch
+):
+    durable = OrderedSender._durable
+
+    def acknowledge_as_format_3(sender, epoch, sequence):
+        durable(sender, epoch, sequence)
+        if epoch == sender._epoch and sender._in_flight:
+            sender.acknowledged = next(iter(sender._in_flight)) - 1
+
+    monkeypatch.setattr(OrderedSender, "_durable", acknowledge_as_format_3)
+    for seed in range(seeds):
+        history = History(seed)
+        assert history.misnumbered_reports()
+        whole = [len(log) for log in history.batches]
+        assert history.cut(None, [0] * PARTITIONS, whole) == (whole, set())
+        counts, _ = history.cut(random.Random(seed).choice(history.times), [0] * PARTITIONS, whole)
+        assert history.continues_correctly(counts)
+
+
+def test_logs_that_wait_for_each_other_are_told_from_logs_that_wait_for_an_ended_one():
+    def blocked(*sources):
+        """Each partition's only entry is a message from a source that never sent it; None is an empty log."""
+        message = c.Invoke(b"x" * 24, g.target_of(None), b"")
+        logs = [[] if source is None else [(1, c.Batch(3, 100, (c.Ingest(source, 1, message),)))] for source in sources]
+        replays = [Replay(number, len(logs), MemoryStorage(), iter(log)) for number, log in enumerate(logs)]
+        list(replay_to_cut(replays, None))
+        return [replay.partition for replay in blocked_forever(replays)]
+
+    assert blocked(1, 2, None) == []
+    assert blocked(1, 0, None) == [0, 1]
+    assert blocked(1, 2, 1) == [0, 1, 2]
 
 
 @pytest.mark.slow

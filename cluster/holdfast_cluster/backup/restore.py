@@ -37,7 +37,7 @@ from holdfast_log.node.succession import write_generation
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
-from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
+from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.limits.rules import read_rules
 from holdfast_partition_processor.model import tables as t
@@ -132,6 +132,8 @@ class _Restore:
                 if ahead := set() if broken else ahead_of_cut(replays):
                     self._take_older_snapshots(ahead)
                     continue
+                if blocked := blocked_forever(replays):
+                    raise self._impassable(blocked)
                 await self._finish(stores, logs, replays, broken)
                 return self._result
 
@@ -148,6 +150,15 @@ class _Restore:
             ]
         if not all(self._candidates.values()):
             raise BackupError(f"the earliest time that can be restored is {format_time(self._earliest_ms)}")
+
+    def _impassable(self, blocked: list[Replay]) -> NotRestorable:
+        waiting = [(replay, *replay.next) for replay in blocked if replay.next is not None]
+        problems = [
+            f"entry {index} of partition {replay.partition} waits for partition {replay.waits_for}, which waits too"
+            for replay, index, _ in waiting
+        ]
+        latest_ms = min(batch.now_ms for _, _, batch in waiting) - 1
+        return NotRestorable(problems, latest_ms if latest_ms >= self._earliest_ms else None)
 
     def _take_older_snapshots(self, partitions: set[int]) -> None:
         for number in partitions:

@@ -59,7 +59,8 @@ class OrderedSender:
         on_failure: Callable[[], None] | None = None,
     ) -> None:
         self.acknowledged = 0
-        """The target's log has all messages up to this sequence number."""
+        """The number of the last message that the target's log has together with all earlier ones; 0 before the first.
+        It is never a number in a gap, which belongs to a message for another target."""
         self._target = target
         self._courier = courier
         self._read_backlog = read_backlog
@@ -69,7 +70,8 @@ class OrderedSender:
         self._on_failure = on_failure
         self._last_sent = 0
         self._is_behind = False  # The backlog may have messages above `_last_sent`.
-        self._in_flight: OrderedDict[int, int] = OrderedDict()  # Sizes by sequence number, ascending.
+        # By ascending sequence number: the number of the message before it, and its size.
+        self._in_flight: OrderedDict[int, tuple[int, int]] = OrderedDict()
         self._in_flight_bytes = 0
         self._epoch = 0  # Counts failures. Outcomes of messages that were sent in an earlier epoch are ignored.
         self._retry: asyncio.TimerHandle | None = None
@@ -109,8 +111,9 @@ class OrderedSender:
     def _transmit(self, ingest: Ingest) -> bool:
         """Pass a message to the courier. Return False if it has failed immediately."""
         epoch, sequence = self._epoch, ingest.sequence
+        size = 0 if self._bytes_max is None else approximate_bytes(ingest.message)
+        self._in_flight[sequence] = self._last_sent, size
         self._last_sent = sequence
-        size = self._in_flight[sequence] = 0 if self._bytes_max is None else approximate_bytes(ingest.message)
         self._in_flight_bytes += size
         try:
             self._courier(self._target, ingest, lambda: self._durable(epoch, sequence), lambda: self._failed(epoch))
@@ -121,10 +124,10 @@ class OrderedSender:
     def _durable(self, epoch: int, sequence: int) -> None:
         if epoch != self._epoch:
             return
-        self._in_flight_bytes -= self._in_flight.pop(sequence)
+        self._in_flight_bytes -= self._in_flight.pop(sequence)[1]
         self._retry_seconds = RETRY_SECONDS_MIN
         self._window = min(2 * self._window, self._window_max)
-        self.acknowledged = next(iter(self._in_flight)) - 1 if self._in_flight else self._last_sent
+        self.acknowledged = next(iter(self._in_flight.values()))[0] if self._in_flight else self._last_sent
         self._on_durable(sequence)
         if self._is_behind and len(self._in_flight) <= self._window // 2:
             self.catch_up()

@@ -9,13 +9,14 @@ target lacks. So an entry is applied only after the entries that it depends on:
 the entry holds        it waits until
 =====================  ===================================================================
 `Ingest`               the source's outbox counter has reached the message's number
-`OutboxShipped`        the target has applied the message with that number
+`OutboxShipped`        the target has applied every message that the entry deletes
 a deployment's id      partition 0 has registered the deployment, if the entry pins to it
 a time after the cut   forever
 =====================  ===================================================================
 
 Each dependency was committed before the entry that waits for it, so there is no cycle. When every partition waits, no
-consistent cut is later in any partition. A snapshot can't wait: `ahead_of_cut` finds those that hold too much.
+consistent cut is later in any partition. `blocked_forever` checks the first claim, so that a log which breaks it fails
+the restore instead of shortening it. A snapshot can't wait: `ahead_of_cut` finds those that hold too much.
 """
 
 from __future__ import annotations
@@ -83,6 +84,19 @@ def replay_to_cut(replays: Sequence[Replay], until_ms: int | None) -> Iterator[R
                 yield replay
 
 
+def blocked_forever(replays: Sequence[Replay]) -> list[Replay]:
+    """After `replay_to_cut`, return the replays that wait in a cycle, or for one. No later entry can release them."""
+
+    def is_blocked(replay: Replay) -> bool:
+        for _ in replays:  # A longer chain has visited some partition twice.
+            if replay.waits_for is None:
+                return False
+            replay = replays[replay.waits_for]
+        return True
+
+    return list(filter(is_blocked, replays))
+
+
 def ahead_of_cut(replays: Sequence[Replay]) -> set[int]:
     """Return the partitions that hold an effect whose cause is missing. After `replay_to_cut`, their snapshots are too
     new; the cut is consistent if there are none."""
@@ -120,9 +134,22 @@ def _unmet_dependency(replays: Sequence[Replay], replay: Replay, batch: c.Batch)
                 return source
         elif type(command) is c.OutboxShipped:
             target = command.target
-            if 0 <= target < len(replays) and command.sequence > _received(replays[target], replay.partition):
+            if 0 <= target < len(replays) and _deletes_unreceived(replay, replays[target], command):
                 return target
     return None
+
+
+def _deletes_unreceived(source: Replay, target: Replay, command: c.OutboxShipped) -> bool:
+    """Return whether the command would delete a message that its target has not applied.
+
+    The command's number alone does not tell: in logs of format 3 and earlier it can be that of a message to another
+    target, which this one never receives."""
+    received = _received(target, source.partition)
+    if command.sequence <= received:
+        return False
+    group, start = target.partition.to_bytes(2, "big"), (received + 1).to_bytes(8, "big")
+    first_unreceived = list(source.storage.scan(t.OUTBOX, group, start, limit=1))
+    return any(int.from_bytes(sub, "big") <= command.sequence for sub, _ in first_unreceived)
 
 
 def _sent(source: Replay) -> int:

@@ -107,7 +107,7 @@ async def test_a_message_is_acknowledged_only_with_all_earlier_ones() -> None:
     third()
     assert source.sender.acknowledged == 0
     first()
-    assert 1 <= source.sender.acknowledged < 5
+    assert source.sender.acknowledged == 1, "the numbers 2 to 4 belong to messages for other targets"
     second()
     assert source.sender.acknowledged == 9
 

@@ -27,7 +27,7 @@ from holdfast._handler.journal.mismatch import describe
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.step import Step, StepDone
+from holdfast._handler.steps.step import Step, StepDone, StepHolder
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import MARK, Codec, CodecFailed
 from holdfast.discovery import check_services, handlers_of
@@ -380,7 +380,7 @@ class _NoSteps(StepExecutor):
         super().__init__(loop, threads)
         self._on_step = on_step
 
-    def start(self, step: Step, done: StepDone) -> None:
+    def start(self, step: Step, holder: StepHolder, done: StepDone = Step.finish) -> None:
         self._on_step(step)
 
 

@@ -564,13 +564,14 @@ class Attempt:
 
     def send_limit_request(self, step: Step, acquire: bool, adopted: bool = False) -> None:
         self.check_features("run a step under a cluster-wide limit")
-        assert step.limit is not None
-        limit = json.dumps(limit_metadata(step.limit)) if acquire else ""
+        policy = step.policy
+        assert policy.limit is not None
+        limit = json.dumps(limit_metadata(policy.limit)) if acquire else ""
         message = ep.StepLimit(step=step.completion_id, limit=limit)
-        if acquire and (step.weight is not None or step.pauses_limit):
+        if acquire and (policy.weight is not None or policy.pauses_limit):
             if not self.has_step_extensions:
                 raise RetryableError(f"cannot run a step with a weight or pause_limit {UNTIL_UPGRADED}")
-            message.MergeFrom(ep.StepLimit(weight=step.weight, adopted=adopted))
+            message.MergeFrom(ep.StepLimit(weight=policy.weight, adopted=adopted))
         self.send_frames([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
     def report_thread(self, step: Step) -> None:

@@ -18,9 +18,10 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable
+from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any
 
-from holdfast._handler.invocation import CURRENT, Invocation
+from holdfast._handler.invocation import Invocation
 from holdfast._handler.steps.step import Step, StepDone
 from holdfast._handler.trace import Trace, attach_context
 from holdfast_proto import endpoint_pb2 as ep
@@ -84,16 +85,15 @@ class Telemetry:
         headers = {TRACEPARENT: opening.traceparent, "tracestate": opening.tracestate}
         return get_current_span(TraceContextTextMapPropagator().extract(headers)).get_span_context()
 
-    def step(self, step: Step, done: StepDone) -> StepDone:
+    def step(self, step: Step, context: Variables, done: StepDone) -> StepDone:
         """Start the span of a step's execution, and return ``done`` wrapped so that it ends the span."""
         from opentelemetry.trace import StatusCode, set_span_in_context
 
-        # CURRENT is (invocation, is_handler, completion id of the step).
-        invocation = step.context[CURRENT][0]
-        if invocation is None or invocation.trace is None:
+        invocation = step.invocation
+        if invocation.trace is None:
             return done
         span = self._tracer.start_span(f"run {step.name}", invocation.trace.context, attributes=_attributes(invocation))
-        step.context.run(attach_context, set_span_in_context(span))
+        context.run(attach_context, set_span_in_context(span))
 
         def ended(step: Step, value: Any, error: BaseException | None) -> None:
             if error is not None:

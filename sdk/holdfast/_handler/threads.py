@@ -11,7 +11,7 @@ import os
 import sys
 import time
 import traceback
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -30,18 +30,23 @@ logger = SdkLogger()
 
 
 class Job:
-    """One piece of work that was submitted to `WorkerThreads`."""
+    """One claim on a thread of `WorkerThreads`, which alone changes it."""
 
     __slots__ = ("abandoned", "function", "has_ended", "on_end", "since")
 
-    def __init__(self, function: Callable[..., Any], since: float) -> None:
+    def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
-        self.since = since
+        """Names the job in warnings."""
+        self.since = 0.0
+        """When it got its thread, on the loop's clock."""
         self.abandoned = False
         """Whether its result is no longer needed."""
         self.has_ended = False
         self.on_end: list[Callable[[], None]] = []
         """Callbacks that run on the event loop when the job has ended."""
+
+    def abandon(self) -> None:
+        self.abandoned = True
 
 
 Work = Callable[[Job], None]
@@ -49,7 +54,13 @@ Work = Callable[[Job], None]
 
 
 class WorkerThreads:
-    """A thread pool that grows on demand up to ``threads_max``. Further work is queued in order."""
+    """A thread pool that grows on demand up to ``threads_max``. All methods but `on_loop` are called on the loop.
+
+    Jobs wait on the event loop, in order, and not in a queue that the threads read. So the loop decides what begins::
+
+        reserve ──▶ waiting ──▶ holds a thread ── run ──▶ ended
+                       └──────────────┴──── release ───────┘
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads_max: int) -> None:
         self._loop = loop
@@ -57,7 +68,8 @@ class WorkerThreads:
         self._threads_max = threads_max
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._threads = 0
-        self._jobs: dict[Job, None] = {}  # in order of submission, so the first ones are running
+        self._jobs: dict[Job, None] = {}  # those that hold a thread, the oldest first
+        self._waiting: OrderedDict[Job, Callable[[Job], None]] = OrderedDict()  # with their `on_reserved`
         self._finished: deque[Callable[[], None]] = deque()
         self._waking = False
         self._lock = Lock()
@@ -69,39 +81,72 @@ class WorkerThreads:
     @property
     def waiting(self) -> int:
         """The number of jobs that wait for a thread."""
-        return max(0, len(self._jobs) - self._threads_max)
+        return len(self._waiting)
+
+    @property
+    def free(self) -> int:
+        """The number of threads that no job holds."""
+        return self._threads_max - len(self._jobs)
 
     def submit(self, work: Work, done: Callable[[], None], function: Callable[..., Any]) -> Job:
-        """Run ``work`` in a thread, then ``done`` on the event loop, from which this must be called.
+        """Run ``work`` as soon as a thread is free, and then ``done`` on the event loop."""
+        job = Job(function)
+        self.reserve(job, lambda _: self.run(job, work, done))
+        return job
 
-        ``function`` names the job in warnings.
-        """
-        job = Job(function, self._loop.time())
+    def reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> None:
+        """Call ``on_reserved`` when the job holds a thread, which may be at once. `run` or `release` must follow."""
+        if len(self._jobs) < self._threads_max and not self._waiting:
+            self._jobs[job] = None
+            job.since = self._loop.time()
+            on_reserved(job)
+            return
+        self._waiting[job] = on_reserved
+        if not self._is_monitoring:
+            self._is_monitoring = True
+            self._loop.call_later(
+                STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS
+            )
+
+    def release(self, job: Job) -> None:
+        """End a job that was not run: it leaves the queue, or gives up its thread."""
+        job.has_ended = True
+        if self._waiting.pop(job, None) is None:
+            del self._jobs[job]
+            if self._waiting:  # Not at once: the caller may be about to release the next job too.
+                self._loop.call_soon(self._grant)
+
+    def run(self, job: Job, work: Work, done: Callable[[], None]) -> None:
+        """Run ``work`` in the job's thread, and then ``done`` on the event loop."""
 
         def finish() -> None:
             del self._jobs[job]
             self._ended += 1
             job.has_ended = True
-            while job.on_end:
-                job.on_end.pop(0)()
-            done()
+            try:
+                while job.on_end:
+                    job.on_end.pop(0)()
+                done()
+            finally:
+                if self._waiting:
+                    self._grant()
 
         def run() -> None:
             work(job)
             self.on_loop(finish)
 
-        self._jobs[job] = None
         if len(self._jobs) > self._threads:
-            if self._threads < self._threads_max:
-                self._threads += 1
-                Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
-            elif not self._is_monitoring:
-                self._is_monitoring = True
-                self._loop.call_later(
-                    STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS
-                )
+            self._threads += 1
+            Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
         self._queue.put(run)
-        return job
+
+    def _grant(self) -> None:
+        """Give the free threads to the jobs that have waited longest."""
+        while self._waiting and len(self._jobs) < self._threads_max:
+            job, on_reserved = self._waiting.popitem(last=False)
+            self._jobs[job] = None
+            job.since = self._loop.time()
+            on_reserved(job)
 
     def on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` on the event loop, from a worker thread."""
@@ -113,7 +158,8 @@ class WorkerThreads:
             self._wake()
 
     def close(self) -> None:
-        """Stop the threads once they have finished the submitted work."""
+        """Stop the threads once they have finished their work. Jobs that still wait never run."""
+        self._threads_max = 0
         for _ in range(self._threads):
             self._queue.put(None)
 
@@ -142,7 +188,7 @@ class WorkerThreads:
 
     def _check_starvation(self, ended: int, seconds: float) -> None:
         """Warn if work is queued and no job has ended since the last check. A queue that moves is not a problem."""
-        if not self.waiting:
+        if not self._waiting or not self._jobs:
             self._is_monitoring, self.stuck = False, ""
             return
         if self._ended != ended:
@@ -161,7 +207,7 @@ class WorkerThreads:
         self._loop.call_later(seconds, self._check_starvation, self._ended, seconds)
 
     def _describe_holders(self) -> str:
-        now, held = self._loop.time(), list(self._jobs)[: self._threads_max]
+        now, held = self._loop.time(), list(self._jobs)
         names = Counter(describe(job.function) for job in held)
         shown = ", ".join(f"{name} ({count})" for name, count in names.most_common(HOLDERS_SHOWN_MAX))
         abandoned_count = sum(job.abandoned for job in held)

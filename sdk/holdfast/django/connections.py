@@ -19,7 +19,7 @@ from django.db.backends.signals import connection_created
 
 from holdfast._handler.diagnostics.location import caller, raise_location
 from holdfast._handler.invocation import CURRENT
-from holdfast._handler.steps.executor import THREAD_SCOPE
+from holdfast._handler.steps.execution import THREAD_SCOPE
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context
 from holdfast.errors import NotDurable

@@ -20,7 +20,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.steps.resources import OpenResources
-from holdfast._handler.steps.step import Cancellable, Step, StepDone
+from holdfast._handler.steps.step import AWAITING_START, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._schedule_inputs import with_encoded_inputs
@@ -145,7 +145,8 @@ class EngineApp:
     @property
     def is_idle(self) -> bool:
         """Whether no step and no handler thread is running."""
-        return not self.steps.running and all(served.session.is_blocked for served in self._served.values())
+        is_running = any(step.phase is not AWAITING_START for step in self.steps.running)
+        return not is_running and all(served.session.is_blocked for served in self._served.values())
 
     def disconnect(self) -> None:
         """Close the sessions. Handlers unwind, and running steps are detached to wait for the next attempt."""
@@ -235,7 +236,7 @@ class EngineSteps(StepExecutor):
     def now_ms(self) -> int:
         return self._clock.now_ms()
 
-    def start(self, step: Step, done: StepDone) -> None:
+    def start(self, step: Step, holder: StepHolder, done: StepDone = Step.finish) -> None:
         def finished(step: Step, value: Any, error: BaseException | None) -> None:
             self.running.pop(step, None)
             if not self._maybe_crash(step):
@@ -243,7 +244,7 @@ class EngineSteps(StepExecutor):
             self._wake()  # Time may advance now, even if no frame is sent, as when the step will be retried.
 
         self.running[step] = None
-        super().start(step, finished)
+        super().start(step, holder, finished)
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable:
         return self._clock.call_later(delay_ms, callback)

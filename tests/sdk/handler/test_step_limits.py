@@ -13,7 +13,7 @@ import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, StepLimit, TerminalError, needs
 from holdfast._handler.steps.attempt_steps import AttemptSteps
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import Step, StepPolicy
 from tests.sdk.driver import MakeDriver
 
 SOON = 0.02
@@ -181,17 +181,19 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     steps = AttemptSteps(owner, executor, Mock(), 1_000)
 
     def step(number: int, **more: Any) -> Step:
-        return Step(number, "s", print, (), {}, Mock(), False, True, copy_context(), Mock(), Mock(), **more)
+        return Step(number, Mock(), print, (), {}, copy_context(), Mock(done=lambda: is_abandoned), Mock(), **more)
 
-    limited, beside = step(1, limit=Limit(1, "bank")), step(2)
+    is_abandoned = False
+    executor.start.side_effect = lambda step, holder: step.queue(holder, Mock(thread_runs=False))
+    executor.cancel.side_effect = Step.cancel
+    limited, beside = step(1, policy=StepPolicy(limit=Limit(1, "bank"))), step(2)
     steps.start([limited, beside])
     steps.admitted(1)
-    _, done = executor.start.call_args.args
-    done(limited, None, OSError("busy"))
+    limited.finish(None, OSError("busy"))
     _, again = executor.call_later.call_args.args
     again()
     assert [call.kwargs["acquire"] for call in owner.send_limit_request.call_args_list] == [True, False, True]
-    undo = step(3, after=frozenset({1}))
+    is_abandoned, undo = True, step(3, after=frozenset({1}))
     steps.start([undo])
     assert owner.send_limit_request.call_args.kwargs == {"acquire": False}
     assert executor.start.call_args.args[0] is undo

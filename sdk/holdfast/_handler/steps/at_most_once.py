@@ -20,9 +20,13 @@ _MARK = OutcomeUnknown().metadata
 """The metadata by which the failure is recognised in a journal."""
 
 
+class StartRefused(Exception):
+    """The outcome of an execution that the node did not allow, because the step has started before."""
+
+
 def request_frame(step: Step) -> bytes:
     """Return the frame that asks to start the step."""
-    step.start_token = step.start_token or secrets.randbits(64) | 1
+    step.set_start_token(step.start_token or secrets.randbits(64) | 1)
     message = ep.StepStart(step=step.completion_id, token=step.start_token)
     return encode_frame(MessageType.STEP_START, message.SerializeToString())
 

@@ -19,12 +19,13 @@ from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps import at_most_once
 from holdfast._handler.steps.detached import is_same_step
+from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.items import move_items
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import BACKING_OFF, CANCELLED, FINISHED, PROPOSED, QUEUED, RUNNING, Step
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy, to_ms
@@ -89,6 +90,7 @@ UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that 
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 _AFTER = attrgetter("after")
+_ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
 
 
 class AttemptSteps:
@@ -159,7 +161,11 @@ class AttemptSteps:
         if not waiting:
             return False
         waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
-        return all(step.completion_id in waiting for step in self.executing)
+        return all(step.completion_id in waiting or self._is_queued_behind_start(step) for step in self.executing)
+
+    def _is_queued_behind_start(self, step: Step) -> bool:
+        """Return whether the step may be waiting for a thread or a limit that a step in AWAITING_START holds."""
+        return step.phase is QUEUED and bool(self._starting)
 
     @property
     def awaiting_retry(self) -> list[int]:
@@ -174,7 +180,7 @@ class AttemptSteps:
         others_run = bool(others or self.executing)
         for step in issued:
             if (report := reports.get(step.completion_id)) is not None:
-                step.is_backing_off, step.started_ms = True, self._executor.now_ms()
+                step.back_off(self._executor.now_ms())
                 self.executing.add(step)
                 self._backing_off[step.completion_id] = step
                 report.others_run = others_run
@@ -189,15 +195,15 @@ class AttemptSteps:
         same = [old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new)]
         for old in same:
             new = unmatched[old.completion_id]
-            new.start_token = old.start_token
-            if old.is_backing_off and old.failures > new.failures:  # The report of its last failure was lost.
-                new.failures, new.elapsed_ms = old.failures, self._elapsed_ms(old)
-        self._adopted = move_items([old for old in same if not (old.start_token or old.is_backing_off)], self._owner)
+            if old.phase is CANCELLED:
+                new.set_start_token(old.start_token)
+            elif old.phase is BACKING_OFF and old.failures > new.failures:  # The report of its last failure was lost.
+                new.restore_failures(old.failures, self._elapsed_ms(old))
+        self._adopted = move_items([old for old in same if old.phase in _ADOPTABLE], self._owner)
         for step in set(detached).difference(self._adopted):
             self._executor.cancel(step)
         for step in self._adopted:
-            new = unmatched.pop(step.completion_id)
-            step.future, step.command_index, step.on_end = new.future, new.command_index, self._done
+            step.adopt(self, unmatched.pop(step.completion_id))
             self._invocation.share_log(step.invocation)
             self.executing.add(step)
         return list(unmatched.values())
@@ -214,14 +220,12 @@ class AttemptSteps:
                 sender = self._owner.progress_sender()
                 assert sender is not None, "the attempt is running"
                 sender.add(step.completion_id, notes)
-            if step.proposal:  # Its decoded value is gone, so the node has to send it back.
+            if step.phase is PROPOSED:  # Its decoded value is gone, so the node has to send it back.
                 self._settle(step, pause_ms=0)
-                step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:])
-                self._propose(step)
-            elif step.outcome is not None:
-                outcome, step.outcome = step.outcome, None
-                self._done(step, *outcome)
-            elif step.limit is not None and step.limit.name:
+                self._propose(step, encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:]))
+            elif step.phase is FINISHED:
+                self.step_finished(step, *step.take_outcome())
+            elif step.policy.limit is not None and step.policy.limit.name:
                 self._permit_requests[step.completion_id] = None
                 # The node has retained the permit, or counts the step again.
                 self._owner.send_limit_request(step, acquire=True, adopted=True)
@@ -232,20 +236,19 @@ class AttemptSteps:
             steps = [step for step in steps if not (step.after and self._must_wait(step))]
         self.executing.update(steps)
         for step in steps:
-            if step.cancelled:
+            if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
             if step.again:
                 self._owner.retract_items(step)
             self._start(step)
 
-    def _start(self, step: Step, has_permit: bool = False) -> None:
-        if step.limit is not None and step.limit.name and not has_permit:
+    def _start(self, step: Step) -> None:
+        limit = step.policy.limit
+        if limit is not None and limit.name:
+            step.await_permit()
             self._request_permit(step)
-        elif step.at_most_once:
-            self._request_start(step)
         else:
-            step.on_end = self._done
-            self._executor.start(step, _deliver)
+            self._executor.start(step, self)
 
     def _request_permit(self, step: Step) -> None:
         if len(self._permit_requests) < PERMIT_REQUESTS_MAX:
@@ -261,17 +264,22 @@ class AttemptSteps:
         step = self._permit_requests.get(number)
         if step is not None:
             self._permit_requests[number] = None
-            if not step.cancelled:
-                self._start(step, has_permit=True)
+            if step.phase is not CANCELLED:
+                self._executor.start(step, self)
 
-    def _request_start(self, step: Step) -> None:
+    def may_begin(self, step: Step) -> bool:
+        """Return whether a step that has its thread and permits may begin. One that runs at most once asks the node."""
+        if not step.policy.at_most_once:
+            return True
         if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
             self._owner.fail(RetryableError(f"cannot run a step at most once {UNTIL_UPGRADED}"))
-            return
+            return False
         if self._starting is None:
             self._starting = {}
         self._starting[step.completion_id] = step
+        step.await_start()
         self._owner.send_frames([at_most_once.request_frame(step)])
+        return False
 
     def start_decided(self, answer: ep.StepStart) -> bool:
         """Execute or fail a step that runs at most once, as the node answers. Return whether it was waiting."""
@@ -280,12 +288,12 @@ class AttemptSteps:
         if step is None or answer.token not in (0, step.start_token):
             return False
         del starting[answer.step]
-        step.start_token = 0
+        assert step.execution is not None, "it is in AWAITING_START"
         if answer.refused:
-            self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
+            step.set_start_token(0)
+            step.execution.refuse_start(at_most_once.StartRefused())
         else:
-            step.on_end = self._done
-            self._executor.start(step, _deliver)
+            step.execution.permit_start()
         return True
 
     def _request_next_permit(self, step: Step) -> None:
@@ -294,8 +302,8 @@ class AttemptSteps:
             del self._permit_requests[step.completion_id]
             while self._unrequested:
                 other = self._unrequested.popleft()
-                if not other.cancelled:
-                    self._start(other)
+                if other.phase is not CANCELLED:
+                    self._request_permit(other)
                     break
 
     def _release_permit(self, step: Step) -> None:
@@ -308,13 +316,15 @@ class AttemptSteps:
         """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
         others = [each for each in self.executing if each.completion_id in step.after]
         for other in others:
-            other.is_last_attempt = True
-            if other.is_backing_off:
+            other.forbid_retries()
+            if other.phase is BACKING_OFF or (other.is_settled and other.phase not in _ADOPTABLE):
                 self._executor.cancel(other)
                 self.executing.discard(other)
                 self._backing_off.pop(other.completion_id, None)
+                if self._starting:
+                    self._starting.pop(other.completion_id, None)
                 self._release_permit(other)
-        if all(other.is_backing_off for other in others):
+        if all(other.phase is CANCELLED for other in others):
             return False
         self._waiting_for_others.append(step)
         return True
@@ -329,7 +339,7 @@ class AttemptSteps:
 
     def with_running_threads(self) -> list[Step]:
         """Return the steps whose threads would outlive the attempt if it ended now, and were not reported yet."""
-        running = [step for step in self.executing if step.job and step.thread_runs and not step.job.abandoned]
+        running = [step for step in self.executing if step.phase is RUNNING and step.thread_runs]
         return sorted(running, key=lambda step: step.completion_id)
 
     def forget_failures(self) -> None:
@@ -344,14 +354,12 @@ class AttemptSteps:
             step.invocation.active_attempt = None
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self.executing:
-            # A step that runs at most once has used up its start even while it waits for a thread.
-            is_started = step.has_started or (step.at_most_once and step.on_end is not None)
-            if detach and is_started and not step.is_backing_off:
-                retained.append(step)
+            if detach and (step.phase in _ADOPTABLE or step.completion_id in self._backing_off):
+                retained.append(step)  # Of a step that backs off, only the number of its failures is passed on.
             else:
                 self._executor.cancel(step)
-                if detach and (step.start_token or step.completion_id in self._backing_off):
-                    retained.append(step)  # Only its token, or the number of its failures, is passed on.
+                if detach and step.start_token:
+                    retained.append(step)  # Only its token is passed on.
         if retained:
             self._detached.keep(self._invocation, retained)
         if self.progress is not None:
@@ -378,16 +386,22 @@ class AttemptSteps:
             if step.invocation.notes is not None:
                 step.invocation.notes.pop(step.completion_id, None)
 
-    def _done(self, step: Step, value: Any, error: BaseException | None) -> None:
+    def step_finished(self, step: Step, value: Any, error: BaseException | None) -> None:
         """Handle the outcome of an execution.
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
+        if type(error) is NotBegun:
+            self._drop(step)
+            return
+        if type(error) is at_most_once.StartRefused:
+            self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
+            return
         if error is not None or step.invocation.notes is not None:
             error = self._report_execution(step, error)
-            if step.cancelled:
+            if step.phase is CANCELLED:
                 return  # The codec has failed on the step's progress, which ended the attempt.
-        if step.job is not None and step.thread_runs:  # It has timed out.
+        if step.thread_runs:  # It has timed out, or an interceptor has stopped waiting for it.
             self._owner.report_thread(step)
         try:
             if error is None:
@@ -399,45 +413,47 @@ class AttemptSteps:
 
     def _report_execution(self, step: Step, error: BaseException | None) -> BaseException | None:
         """Send the progress and the settlement of an execution that has ended. Return the error to handle."""
-        if error is not None and step.raises is not None:
-            error = step.raises.unpack(error)
+        if error is not None and step.policy.raises is not None:
+            error = step.policy.raises.unpack(error)
         try:
-            step.requested_ms = None if error is None else requested_delay_ms(error, step.retry_after)
+            step.request_delay(None if error is None else requested_delay_ms(error, step.policy.retry_after))
         except UsageError as problem:
-            step.requested_ms, error = None, problem
-        self._settle(step, pause_ms=(step.requested_ms or 0) if step.pauses_limit else 0)
+            step.request_delay(None)
+            error = problem
+        self._settle(step, pause_ms=(step.requested_ms or 0) if step.policy.pauses_limit else 0)
         if self.progress is not None:
             self.progress.flush(step.completion_id)
         return error
 
     def _settle(self, step: Step, pause_ms: int) -> None:
         notes = _notes(step)
-        weight = None if notes is None or step.weight is None else notes.weight
-        if (weight is not None or pause_ms) and step.limit is not None and self._owner.has_step_extensions:
+        weight = None if notes is None or step.policy.weight is None else notes.weight
+        if (weight is not None or pause_ms) and step.policy.limit is not None and self._owner.has_step_extensions:
             message = ep.StepSettlement(
                 step=step.completion_id,
-                limit=step.limit.name,
-                reserved=step.weight or 0,
+                limit=step.policy.limit.name,
+                reserved=step.policy.weight or 0,
                 weight=weight,
                 pause_ms=pause_ms,
             )
             self._owner.send_frames([encode_frame(MessageType.STEP_SETTLEMENT, message.SerializeToString())])
 
-    def _add_details(self, step: Step) -> None:
+    def _with_details(self, step: Step, proposal: bytes) -> bytes:
         """Add the step's details to its proposal, if the node can store them and they fit beside the result."""
         notes = _notes(step)
         if notes is None or not notes.details or not self._owner.has_step_extensions:
-            return
+            return proposal
         details = pb.StepDetails(details=list(notes.details.values())).SerializeToString()
-        code, flags, size = HEADER.unpack_from(step.proposal)
+        code, flags, size = HEADER.unpack_from(proposal)
         field = pb.ProposeRunCompletionMessage(details=details).SerializeToString()
-        if size + len(field) <= self._frame_bytes_max:
-            step.proposal = encode_frame(code, step.proposal[HEADER_BYTES:] + field, flags)
+        if size + len(field) > self._frame_bytes_max:
+            return proposal
+        return encode_frame(code, proposal[HEADER_BYTES:] + field, flags)
 
     def _succeeded(self, step: Step, value: Any) -> None:
         """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
         try:
-            content = step.serde.serialize(value)
+            content = step.kind.serde.serialize(value)
         except (ValueError, TypeError) as error:
             self._propose_failure(step, wire.unserialisable(f"result of step {step.name!r}", error))
             return
@@ -448,28 +464,28 @@ class AttemptSteps:
             )
             self._propose_failure(step, TerminalError(message, code=413))
             return
-        decoded, problem = wire.read_back(step.serde, content)
+        decoded, problem = wire.read_back(step.kind.serde, content)
         if problem:
             kind = type(value).__name__
             shown = kind if self._owner.hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
             raise UsageError(
-                f"step {step.name!r} returned {shown}, but declares {type_name(step.serde)}: {problem}. Nothing is "
-                "recorded: fix the function or its type hint, and the step runs again"
+                f"step {step.name!r} returned {shown}, but declares {type_name(step.kind.serde)}: {problem}. "
+                "Nothing is recorded: fix the function or its type hint, and the step runs again"
             )
         flags = 0
         if self._results is not None:
             self._results[step.completion_id], flags = decoded, REQUESTED_ACK
-        step.proposal = commands.proposal_frame(step.completion_id, content, flags)
-        if step.invocation.notes is not None:
-            self._add_details(step)
-        self._propose(step)
+        proposal = commands.proposal_frame(step.completion_id, content, flags)
+        self._propose(step, proposal if step.invocation.notes is None else self._with_details(step, proposal))
 
     def _failed(self, step: Step, error: BaseException) -> None:
-        if step.at_most_once:
-            if step.may_have_run:
+        if step.policy.at_most_once:
+            if step.has_begun:
                 self._fail_for_good(step, error)
                 return
-            self._owner.send_frames([at_most_once.withdrawal_frame(step)])  # For example, a resource did not open.
+            if step.start_token:  # For example, an interceptor has raised.
+                self._owner.send_frames([at_most_once.withdrawal_frame(step)])
+                step.set_start_token(0)
         if (
             is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)
         ) and not step.is_last_attempt:
@@ -485,8 +501,8 @@ class AttemptSteps:
 
     def _fail_for_good(self, step: Step, error: BaseException) -> None:
         """Propose the failure of a step that runs at most once, whatever the error."""
-        if step.has_timed_out:
-            reason = f"it took longer than {step.timeout_seconds:g} s"
+        if step.execution is not None and step.execution.has_timed_out:
+            reason = f"it took longer than {step.policy.timeout_seconds:g} s"
             self._propose_failure(step, at_most_once.unknown_outcome(step, reason))
             return
         failure = wire.terminal_cause(error)
@@ -499,22 +515,24 @@ class AttemptSteps:
         proposal = pb.ProposeRunCompletionMessage(
             result_completion_id=step.completion_id, failure=wire.to_failure(failure)
         )
-        if raised is not None and step.raises is not None and raised in step.raises:
-            proposal.failure.metadata.append(step.raises.record(raised))
-        step.proposal = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._add_details(step)
-        self._propose(step)
+        if raised is not None and step.policy.raises is not None and raised in step.policy.raises:
+            proposal.failure.metadata.append(step.policy.raises.record(raised))
+        frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
+        self._propose(step, self._with_details(step, frame))
 
-    def _propose(self, step: Step) -> None:
+    def _propose(self, step: Step, frame: bytes) -> None:
+        if step.phase is CANCELLED:
+            return  # The codec has failed on an earlier frame, which ended the attempt.
+        step.propose(frame)
         self._proposed.append(step)
         self._ended(step)
-        self._owner.propose(step.proposal)
+        self._owner.propose(frame)
         if self._backing_off:
             self._report_if_idle()
 
     def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
         """Count a failure. Return the step's terminal error if no retry is allowed or its result is not needed."""
-        step.failures += 1
+        step.count_failure()
         if not step.is_last_attempt and _is_final(step, error):
             return TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
         if not step.is_last_attempt and _may_retry(step, self._elapsed_ms(step)):
@@ -528,12 +546,9 @@ class AttemptSteps:
             self._retry_unrecorded(step, error)
             return
         if step.is_settled:  # A replay would not start it again either.
-            self._release_permit(step)
-            self._ended(step)
-            self._report_if_idle()
-            self._owner.step_stopped()
+            self._drop(step)
             return
-        step.is_backing_off = True
+        step.back_off(self._executor.now_ms())
         self._backing_off[step.completion_id] = step
         self._release_permit(step)
         message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
@@ -547,6 +562,14 @@ class AttemptSteps:
         self._owner.send_report(report)
         self._owner.step_stopped()
 
+    def _drop(self, step: Step) -> None:
+        """Forget a step that has no result, and whose result the handler no longer waits for."""
+        self._executor.cancel(step)
+        self._release_permit(step)
+        self._ended(step)
+        self._report_if_idle()
+        self._owner.step_stopped()
+
     def retry(self, number: int) -> None:
         """Run a failed step again, as the node allows it."""
         step = self._backing_off.pop(number, None)
@@ -558,7 +581,6 @@ class AttemptSteps:
             self._report_if_idle()
             return
         self._restart(step)
-        self._start(step)
 
     def _report_if_idle(self) -> None:
         """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
@@ -571,12 +593,13 @@ class AttemptSteps:
             self._owner.send_report(ep.StepReport())
 
     def _restart(self, step: Step) -> None:
-        step.is_backing_off = step.has_started = step.has_timed_out = False
+        step.end_back_off()
         if step.invocation.emitted is not None:
             step.invocation.emitted.pop(step.completion_id, None)
         if (notes := _notes(step)) is not None:
             notes.details, notes.weight = {}, None
         self._owner.retract_items(step)
+        self._start(step)
 
     def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
         """Retry for a node that records only failed attempts.
@@ -591,10 +614,8 @@ class AttemptSteps:
         if isinstance(error, RetryableError) and error.after_ms is not None:
             delay_ms = error.after_ms
         self._owner.describe_failure(error, step, delay_ms)
-        self._restart(step)
-        step.is_backing_off = True
+        step.back_off(self._executor.now_ms(), self._executor.call_later(delay_ms, partial(self._restart, step)))
         self._release_permit(step)
-        step.task = self._executor.call_later(delay_ms, partial(self._start, step))
 
     def _own_delay_ms(self, step: Step) -> int | None:
         """Return the back-off by the step's own policy, which ends no later than ``max_duration``, or the delay that
@@ -608,7 +629,7 @@ class AttemptSteps:
         return max(delay_ms, step.requested_ms or 0)
 
     def _elapsed_ms(self, step: Step) -> int:
-        return max(0, step.elapsed_ms + self._executor.now_ms() - step.started_ms)
+        return step.total_elapsed_ms(self._executor.now_ms())
 
 
 def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
@@ -620,19 +641,19 @@ def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> No
     for step in steps:
         report = by_step.get(step.completion_id)
         if report is not None:
-            step.failures, step.elapsed_ms = report.failures, report.elapsed_ms
+            step.restore_failures(report.failures, report.elapsed_ms)
         elif step.again:
-            step.failures, step.elapsed_ms = crashes, step.elapsed_ms if crashes else 0
+            step.restore_failures(crashes, step.elapsed_ms if crashes else 0)
 
 
 def _is_final(step: Step, error: BaseException) -> bool:
     """Return whether the error is a declared exception that is not retried. Raises UsageError.
 
     By default it is retried only by a policy with limits, because under any other it would never reach the handler."""
-    if step.raises is None or error not in step.raises:
+    if step.policy.raises is None or error not in step.policy.raises:
         return False
     is_retried = isinstance(error, RetryableError) or (step.retry is not None and step.retry.ends)
-    return not step.raises.should_retry(error, default=is_retried)
+    return not step.policy.raises.should_retry(error, default=is_retried)
 
 
 def _may_retry(step: Step, elapsed_ms: int) -> bool:
@@ -642,10 +663,3 @@ def _may_retry(step: Step, elapsed_ms: int) -> bool:
 
 def _notes(step: Step) -> StepNotes | None:
     return None if step.invocation.notes is None else step.invocation.notes.get(step.completion_id)
-
-
-def _deliver(step: Step, value: Any, error: BaseException | None) -> None:
-    """Hand the outcome to the step's current owner, which may have changed since the step started."""
-    on_end, step.on_end = step.on_end, None
-    assert on_end is not None, "a running step has an owner"
-    on_end(step, value, error)

@@ -16,10 +16,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.steps.step import Cancellable, Step
+from holdfast._handler.steps.step import CANCELLED, RUNNING, Cancellable, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
 
@@ -63,9 +63,7 @@ class DetachedSteps:
         if len(self._entries) >= INVOCATIONS_MAX:
             self.stop(next(iter(self._entries)))
         for step in steps:
-            step.on_end = _store_outcome
-            if step.future is not None and not step.future.done():
-                step.future = None  # Unwinding the handler cancels its futures, but the result is still wanted.
+            step.detach()
         timer = self._executor.call_later(DETACHED_STEP_MS, partial(self._expire, invocation.id))
         self._entries[invocation.id] = _Entry(invocation, steps, timer)
         if self._is_closed:
@@ -120,7 +118,7 @@ class DetachedSteps:
         """Cancel the steps that still run, since their invocation probably continues in another process."""
         entry = self._entries[invocation_id]
         for step in entry.steps:
-            if step.outcome is None and not step.proposal and not step.cancelled:
+            if step.phase is RUNNING:
                 logger.warning(
                     "step %s of %s (%s) is cancelled: no attempt has reached this process for %d s",
                     step.name,
@@ -129,14 +127,10 @@ class DetachedSteps:
                     DETACHED_STEP_MS // 1000,
                 )
                 self._executor.cancel(step)
-        entry.steps = [step for step in entry.steps if not step.cancelled]
+        entry.steps = [step for step in entry.steps if step.phase is not CANCELLED or step.start_token]
         entry.timer = self._executor.call_later(RESULT_KEPT_MS - DETACHED_STEP_MS, partial(self.stop, invocation_id))
         if not entry.steps:
             self.stop(invocation_id)
-
-
-def _store_outcome(step: Step, value: Any, error: BaseException | None) -> None:
-    step.outcome = (value, error)
 
 
 def is_same_step(detached: Step, issued: Step) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, cast
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.emitter import ITEM_OVERHEAD_BYTES, Emitter, serialize_item
 from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
-from holdfast._handler.steps.executor import step_cancelled
+from holdfast._handler.steps.execution import step_cancelled
 from holdfast._handler.steps.step import Step
 from holdfast.errors import UsageError
 from holdfast.serde import Serde

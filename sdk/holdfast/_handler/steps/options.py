@@ -1,4 +1,4 @@
-"""Validates the options of ``ctx.step`` that most steps don't have, and stores them in the step."""
+"""Validates the options of ``ctx.step`` that most steps don't have."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.at_most_once import failure_decoder
 from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions
 from holdfast._handler.steps.retry_after import from_headers
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import StepPolicy
 from holdfast.context import StepOptions
 from holdfast.errors import UsageError
 from holdfast.limit import Limit
@@ -21,7 +21,7 @@ from holdfast.retry_policy import When, to_ms
 from holdfast_proto import protocol_pb2 as pb
 
 COMMON_OPTIONS = frozenset(("name", "type", "retry"))
-"""A step that has no other options needs neither `failure_options` nor `set_rare_options`."""
+"""A step that has no other options needs neither `failure_options` nor `policy_of`."""
 WEIGHT_MAX = 1_000_000_000
 """The largest count of a rate."""
 
@@ -43,34 +43,47 @@ def failure_options(options: StepOptions) -> FailureOptions:
     return FailureOptions(timeout_seconds, raises, failure_decoder(decode) if options.get("at_most_once") else decode)
 
 
-def set_rare_options(step: Step, options: StepOptions, failures: FailureOptions) -> None:
-    """Validate the options beyond `COMMON_OPTIONS`, and store them in the step. Raises TypeError, UsageError."""
-    step.timeout_seconds, step.raises, step.limit = failures.timeout_seconds, failures.raises, _limit_of(options)
-    retry_after: Any = options.get("retry_after")
-    if retry_after is True:
-        step.retry_after = from_headers
-    elif callable(retry_after) and not (isinstance(retry_after, type) or inspect.iscoroutinefunction(retry_after)):
-        step.retry_after = cast("Callable[[Any], When | None]", retry_after)
-    elif retry_after is not None and retry_after is not False:
-        raise UsageError(f"retry_after must be True or a plain function, got {retry_after!r}, in {caller()}")
+def policy_of(options: StepOptions, failures: FailureOptions) -> StepPolicy:
+    """Validate and return the options beyond `COMMON_OPTIONS`. Raises TypeError, UsageError."""
+    limit, retry_after = _limit_of(options), _retry_after_of(options)
     for name in ("pause_limit", "at_most_once"):
         if not isinstance(options.get(name), bool | None):
             raise UsageError(f"{name} must be True or False, got {options.get(name)!r}, in {caller()}")
-    step.pauses_limit, step.at_most_once = bool(options.get("pause_limit")), bool(options.get("at_most_once"))
-    if (weight := options.get("weight")) is not None:
-        step.weight = check_weight(weight, "weight")
-    if (step.weight is not None or step.pauses_limit) and (step.limit is None or not step.limit.name):
-        option = "pause_limit" if step.weight is None else "weight"
+    pauses_limit, at_most_once = bool(options.get("pause_limit")), bool(options.get("at_most_once"))
+    weight = None if options.get("weight") is None else check_weight(options.get("weight"), "weight")
+    if (weight is not None or pauses_limit) and (limit is None or not limit.name):
+        option = "pause_limit" if weight is None else "weight"
         raise UsageError(
             f"{option} needs a limit with a name, such as Limit(name='model', rate='300/m'), in {caller()}"
         )
-    if step.weight is not None and step.limit is not None and step.limit.at_once and not step.limit.rate:
-        raise UsageError(f"weight counts against a rate, but {step.limit!r} has none, in {caller()}")
-    sets_delay = step.retry_after is not None and not step.pauses_limit
-    if step.at_most_once and (step.retry is not None or options.get("retry_if") is not None or sets_delay):
+    if weight is not None and limit is not None and limit.at_once and not limit.rate:
+        raise UsageError(f"weight counts against a rate, but {limit!r} has none, in {caller()}")
+    sets_delay = retry_after is not None and not pauses_limit
+    if at_most_once and (options.get("retry") is not None or options.get("retry_if") is not None or sets_delay):
         raise UsageError(
             f"a step with at_most_once is never retried, so it takes no retry, retry_if or retry_after, in {caller()}"
         )
+    return StepPolicy(
+        timeout_seconds=failures.timeout_seconds,
+        limit=limit,
+        raises=failures.raises,
+        retry_after=retry_after,
+        pauses_limit=pauses_limit,
+        weight=weight,
+        at_most_once=at_most_once,
+    )
+
+
+def _retry_after_of(options: StepOptions) -> Callable[[Any], When | None] | None:
+    """Return the function that reads the delay of a retry from an exception. Raises UsageError."""
+    retry_after: Any = options.get("retry_after")
+    if retry_after is None or retry_after is False:
+        return None
+    if retry_after is True:
+        return from_headers
+    if callable(retry_after) and not (isinstance(retry_after, type) or inspect.iscoroutinefunction(retry_after)):
+        return cast("Callable[[Any], When | None]", retry_after)
+    raise UsageError(f"retry_after must be True or a plain function, got {retry_after!r}, in {caller()}")
 
 
 def check_weight(weight: Any, what: str) -> int:

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from threading import get_ident
 from typing import Any, TypeVar, overload
 
-from holdfast._handler.steps.executor import step_cancelled
+from holdfast._handler.steps.execution import step_cancelled
 from holdfast._handler.steps.reporting import notes_of, running_step
 from holdfast._values import wire
 from holdfast.errors import TerminalError

@@ -6,7 +6,7 @@ from threading import Lock
 
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import CURRENT, Invocation
-from holdfast._handler.steps.executor import step_cancelled
+from holdfast._handler.steps.execution import step_cancelled
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.options import check_weight
 from holdfast._values import wire

@@ -1,18 +1,23 @@
-"""The description and execution state of one durable step, built from the arguments of ``ctx.run``.
+"""One durable step: what ``ctx.run`` asked for, and how far it has got. Only the methods of `Step` change it.
 
-An *attempt* is one run of the handler; an *execution* is one call of the step's function, which a retry repeats. A step
-is *detached* while it has outlived its attempt and waits for the next one to adopt it. Its *completion id* is the
-number under which the journal records its result. *Resources* are objects, such as a connection pool, that the process
-opens once and passes to the parameters that default to ``needs(provider)``. A *permit* is the right to run under a
-concurrency or rate limit.
+::
+
+    ISSUED ─▶ AWAITING_PERMIT ─▶ QUEUED ─▶ AWAITING_START ─▶ RUNNING ─▶ FINISHED ─▶ PROPOSED
+       ▲                           └─────────────┴── it never began ──────▲  │
+       └────────────────────────── BACKING_OFF ◀── it failed ────────────────┘
+
+A step skips the phases that it does not need, and can become CANCELLED in each. `TRANSITIONS` has all the edges.
+
+An *execution* is one pass from QUEUED to FINISHED, which a retry repeats. A step's *completion id* is the number under
+which the journal records its result.
 """
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
+from enum import IntEnum, auto
 from types import FunctionType, MethodType
 from typing import Any, Protocol, cast
 
@@ -23,7 +28,7 @@ from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.resources import needs_resources
-from holdfast._handler.threads import Job, describe
+from holdfast._handler.threads import describe
 from holdfast._values.hints import result_serde
 from holdfast._values.wire import Decode, validate_name, value_decoder
 from holdfast.context import Future, StepOptions
@@ -114,49 +119,129 @@ class Cancellable(Protocol):
     def cancel(self) -> object: ...
 
 
+class StepPolicy(msgspec.Struct, frozen=True):
+    """The options of ``ctx.step`` that most steps don't have."""
+
+    timeout_seconds: float | None = None
+    limit: Limit | None = None
+    raises: DeclaredExceptions | None = None
+    retry_after: Callable[[Any], When | None] | None = None
+    pauses_limit: bool = False
+    weight: int | None = None
+    at_most_once: bool = False
+
+
+DEFAULT_POLICY = StepPolicy()
+
+
+class StepPhase(IntEnum):
+    ISSUED = auto()
+    """Nothing has been requested for its next execution."""
+    AWAITING_PERMIT = auto()
+    """It waits for the node's permit under a cluster-wide limit."""
+    QUEUED = auto()
+    """It waits in this process: for an unnamed limit, its resources or a thread."""
+    AWAITING_START = auto()
+    """It has all that it needs here, and waits for its holder's permission to begin."""
+    RUNNING = auto()
+    """Its interceptors, or its function, have been called."""
+    FINISHED = auto()
+    """Its execution has an outcome. Only a detached step stays in this phase."""
+    BACKING_OFF = auto()
+    """It has failed, and waits for its retry."""
+    PROPOSED = auto()
+    """Its result was sent to the node."""
+    CANCELLED = auto()
+    """It will neither begin nor call back. Its thread may still run."""
+
+
+ISSUED, AWAITING_PERMIT, QUEUED, AWAITING_START, RUNNING, FINISHED, BACKING_OFF, PROPOSED, CANCELLED = StepPhase
+
+TRANSITIONS: dict[StepPhase, set[StepPhase]] = {
+    ISSUED: {AWAITING_PERMIT, QUEUED, BACKING_OFF, CANCELLED},  # An earlier attempt may have begun the back-off.
+    AWAITING_PERMIT: {QUEUED, CANCELLED},
+    QUEUED: {AWAITING_START, RUNNING, FINISHED, CANCELLED},
+    AWAITING_START: {RUNNING, FINISHED, CANCELLED},
+    RUNNING: {FINISHED, CANCELLED},
+    FINISHED: {PROPOSED, BACKING_OFF, CANCELLED},
+    BACKING_OFF: {ISSUED, CANCELLED},
+    PROPOSED: {PROPOSED, CANCELLED},  # The attempt that adopts it proposes the result again.
+    CANCELLED: {CANCELLED},
+}
+
+
+class StepExecution(Protocol):
+    """What a step and its holder need from an `Execution`."""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the step's function was called. The answer is final once the execution has ended."""
+        ...
+
+    @property
+    def has_timed_out(self) -> bool: ...
+
+    @property
+    def thread_runs(self) -> bool:
+        """Whether the function was handed to a thread and has not returned."""
+        ...
+
+    def permit_start(self) -> None:
+        """Let a step in AWAITING_START begin."""
+        ...
+
+    def refuse_start(self, error: BaseException) -> None:
+        """Finish a step in AWAITING_START with this error."""
+        ...
+
+    def cancel(self) -> None: ...
+
+
+class StepHolder(Protocol):
+    """The attempt to which a step in execution belongs."""
+
+    def may_begin(self, step: Step) -> bool:
+        """Return whether a step that has its thread and permits may begin now. If not, the holder decides later."""
+        ...
+
+    def step_finished(self, step: Step, value: Any, error: BaseException | None) -> None: ...
+
+
 class Step(msgspec.Struct, eq=False):
-    """One ``ctx.run`` whose result is not recorded yet."""
+    """One ``ctx.run`` whose result is not recorded yet. All methods are called on the process's event loop."""
 
     completion_id: int
-    name: str
+    kind: StepKind
     function: Callable[..., Any]
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
-    serde: Serde[Any]
-    is_async: bool
-    is_plain: bool  # certainly needs no resources
-    context: Context
+    context: Context  # each execution runs in a copy
     future: Future[Any] | None  # None while it is detached
     invocation: Invocation  # as seen by the attempt that created it
     command_index: int = 0
     retry: RetryPolicy | None = None
-    timeout_seconds: float | None = None
-    limit: Limit | None = None
-    raises: DeclaredExceptions | None = None
-    failures: int = 0  # number of failed executions so far
-    elapsed_ms: int = 0  # from its first execution until `started_ms`
+    policy: StepPolicy = DEFAULT_POLICY
     around: AroundStep | None = None
     after: frozenset[int] = frozenset()  # completion ids of the steps that must end before this one starts
-    is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
-    is_backing_off: bool = False  # failed, and waiting for its retry
-    started_ms: int = 0  # when this attempt first executed it, on the executor's clock
-    first_context: Context | None = None  # `context` as it was before the first execution
-    task: Cancellable | None = None
-    thread: asyncio.Future[tuple[Any, BaseException | None]] | None = None  # done when a plain `def` has returned
-    job: Job | None = None  # the job that runs a plain `def`
-    cancelled: bool = False
-    again: bool = False  # an earlier attempt may have started it
-    has_started: bool = False  # its execution no longer waits for a permit or a thread
-    on_end: StepDone | None = None  # callback of the current owner: an attempt, or DetachedSteps
-    outcome: tuple[Any, BaseException | None] | None = None  # result or error, if it ended while it was detached
-    proposal: bytes = b""  # the frame with its result, once that was sent
-    retry_after: Callable[[Any], When | None] | None = None
+    again: bool = False  # its command was recorded before this attempt, so an earlier one may have begun it
+
+    phase: StepPhase = ISSUED
+    holder: StepHolder | None = None  # from QUEUED to RUNNING, unless it is detached
+    execution: StepExecution | None = None  # from QUEUED to FINISHED
+    outcome: tuple[Any, BaseException | None] | None = None  # in FINISHED, while it is detached
+    retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
+    proposal: bytes = b""  # in PROPOSED: the frame with its result
+    start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
+
+    failures: int = 0  # number of failed executions so far
+    elapsed_ms: int = 0  # from its first execution until `started_ms`
+    started_ms: int = 0  # when it first began or failed in this attempt, on the executor's clock
     requested_ms: int | None = None  # the delay that its last failure has asked for
-    pauses_limit: bool = False
-    weight: int | None = None
-    at_most_once: bool = False
-    start_token: int = 0  # with `at_most_once`, the token of a request to start that has no answer yet
-    has_timed_out: bool = False
+    is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
+
+    @property
+    def name(self) -> str:
+        return self.kind.name
 
     @property
     def is_settled(self) -> bool:
@@ -164,14 +249,113 @@ class Step(msgspec.Struct, eq=False):
         return self.future is not None and self.future.done()
 
     @property
-    def may_have_run(self) -> bool:
-        """Whether its function was called, or handed to a thread."""
-        return self.has_started or self.job is not None
+    def has_begun(self) -> bool:
+        """Whether its current execution has called the function."""
+        return self.execution is not None and self.execution.has_begun
 
     @property
     def thread_runs(self) -> bool:
-        """Whether its function was handed to a thread and has not returned."""
-        return self.job is not None and not self.job.has_ended
+        """Whether its current execution occupies a thread with the function."""
+        return self.execution is not None and self.execution.thread_runs
+
+    def total_elapsed_ms(self, now_ms: int) -> int:
+        """Return the time since its first execution, in any attempt."""
+        return max(0, self.elapsed_ms + (now_ms - self.started_ms if self.started_ms else 0))
+
+    # ---------------------------------------------------------------- transitions
+
+    def _enter(self, phase: StepPhase) -> None:
+        assert phase in TRANSITIONS[self.phase], f"step {self.name!r} can't go from {self.phase.name} to {phase.name}"
+        self.phase = phase
+
+    def await_permit(self) -> None:
+        self._enter(AWAITING_PERMIT)
+
+    def queue(self, holder: StepHolder, execution: StepExecution) -> None:
+        self._enter(QUEUED)
+        self.holder, self.execution = holder, execution
+
+    def await_start(self) -> None:
+        self._enter(AWAITING_START)
+
+    def begin(self, now_ms: int) -> None:
+        self._enter(RUNNING)
+        if not self.started_ms:
+            self.started_ms = now_ms
+
+    def finish(self, value: Any, error: BaseException | None) -> None:
+        """Pass the execution's outcome to the holder, or keep it for the attempt that adopts the step."""
+        if self.phase is CANCELLED:
+            return  # An observer of the execution has ended the attempt.
+        self._enter(FINISHED)
+        if self.start_token and self.has_begun:
+            self.start_token = 0
+        holder, self.holder = self.holder, None
+        if holder is None:
+            self.outcome = (value, error)
+        else:
+            holder.step_finished(self, value, error)
+
+    def propose(self, frame: bytes) -> None:
+        self._enter(PROPOSED)
+        self.proposal, self.execution, self.start_token = frame, None, 0
+
+    def back_off(self, now_ms: int, timer: Cancellable | None = None) -> None:
+        self._enter(BACKING_OFF)
+        self.execution, self.retry_timer = None, timer
+        if not self.started_ms:
+            self.started_ms = now_ms
+
+    def end_back_off(self) -> None:
+        self._enter(ISSUED)
+        self.retry_timer = None
+
+    def cancel(self) -> None:
+        """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""
+        self._enter(CANCELLED)
+        execution, timer = self.execution, self.retry_timer
+        self.holder = self.execution = self.retry_timer = self.outcome = None
+        if timer is not None:
+            timer.cancel()
+        if execution is not None:
+            execution.cancel()
+            if execution.has_begun:
+                self.start_token = 0
+
+    # ---------------------------------------------------------------- changes within a phase
+
+    def detach(self) -> None:
+        self.holder = None
+        if not self.is_settled:
+            self.future = None  # Unwinding the handler cancels its futures, but the result is still wanted.
+
+    def adopt(self, holder: StepHolder, issued: Step) -> None:
+        """Stand in for the same step as a later attempt has issued it."""
+        self.future, self.command_index = issued.future, issued.command_index
+        if self.phase is RUNNING:
+            self.holder = holder
+
+    def take_outcome(self) -> tuple[Any, BaseException | None]:
+        """Remove and return the outcome that arrived while it was detached."""
+        outcome, self.outcome = self.outcome, None
+        assert outcome is not None, "it is FINISHED"
+        return outcome
+
+    def set_start_token(self, token: int) -> None:
+        self.start_token = token
+
+    def restore_failures(self, failures: int, elapsed_ms: int) -> None:
+        """Continue the counts of earlier attempts."""
+        self.failures, self.elapsed_ms = failures, elapsed_ms
+
+    def count_failure(self) -> None:
+        self.failures += 1
+
+    def request_delay(self, delay_ms: int | None) -> None:
+        self.requested_ms = delay_ms
+
+    def forbid_retries(self) -> None:
+        self.is_last_attempt = True
 
 
 def new_step(
@@ -184,6 +368,10 @@ def new_step(
     completion_id: int,
     future: Future[Any],
     command_index: int,
+    policy: StepPolicy,
+    around: AroundStep | None,
+    after: frozenset[int],
+    again: bool,
 ) -> Step:
     """Create a step with its retry policy, and a copy of the handler's current context variables."""
     retry = options.get("retry")
@@ -193,10 +381,10 @@ def new_step(
     # Code in the step reads CURRENT as (invocation, is_handler, completion id), to attribute its logs and items.
     context.run(CURRENT.set, (invocation, False, completion_id))
     return Step(
-        completion_id, kind.name, function, args, kwargs, kind.serde, kind.is_async, kind.is_plain, context, future,
-        invocation, command_index, retry,
+        completion_id, kind, function, args, kwargs, context, future, invocation, command_index, retry, policy, around,
+        after, again,
     )  # fmt: skip
 
 
 StepDone = Callable[[Step, Any, BaseException | None], None]
-"""Called on the event loop with the result or the error."""
+"""Called on the event loop with the result or the error of an execution."""

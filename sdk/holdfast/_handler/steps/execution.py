@@ -1,0 +1,417 @@
+"""One execution of a step: it waits for what the step needs, calls the function, and reports the outcome.
+
+::
+
+    unnamed limit ─▶ resources ─▶ thread ─▶ the holder's permission ─▶ interceptors ─▶ function
+    └───────────── QUEUED ─────────────┘    └─── AWAITING_START ──┘    └────── RUNNING ───────┘
+
+An ``async def`` runs as a task on the process's event loop and a ``def`` in a thread, never on the handler's own loop.
+Until it is RUNNING, an execution has had no effect, its timeout does not run, and it can be dropped. The thread is
+reserved before the interceptors are entered, so that one which opens a transaction does not hold it in the queue.
+
+`Execution` serves the steps that need a thread at most, with callbacks alone. `GuardedExecution` serves all others, in
+a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import AbstractContextManager
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from os import getpid
+from threading import local
+from typing import Any, Protocol
+
+from holdfast._handler.steps.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.local_limits import LocalLimits
+from holdfast._handler.steps.resources import OpenResources, needed_by
+from holdfast._handler.steps.step import AWAITING_START, CANCELLED, Step, StepDone
+from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
+from holdfast.errors import UsageError
+
+THREAD_SCOPE: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("holdfast_thread_scope")
+"""Creates a context manager that a plain ``def`` step runs in. Interceptors run on the event loop, so they set this to
+manage resources that belong to the step's thread."""
+
+_thread_state = local()
+"""Holds the ``step`` and ``job`` that the current thread is running."""
+
+
+RETURNED_GRACE_SECONDS = 1.0
+"""How much longer an execution may take if its thread has returned in time, but the event loop has not seen that."""
+
+
+def step_cancelled() -> bool:
+    """For long-running plain ``def`` steps: whether the result is no longer needed, because the step timed out, or its
+    invocation was cancelled or continues in another process. A thread can't be stopped from outside::
+
+        def export(rows: list[Row]) -> None:
+            for row in rows:
+                if step_cancelled():
+                    return
+                ...
+
+    An ``async def`` step is cancelled like any asyncio task."""
+    step: Step | None = getattr(_thread_state, "step", None)
+    return step is not None and (_thread_state.job.abandoned or step.is_settled)
+
+
+class NotBegun(Exception):
+    """The outcome of an execution that was dropped before it began, because the handler no longer waits for it."""
+
+
+class Facilities(Protocol):
+    """What the executions of a process share."""
+
+    loop: asyncio.AbstractEventLoop
+    threads: WorkerThreads
+    limits: LocalLimits
+    resources: OpenResources
+    abandoned: AbandonedThreads
+
+    def now_ms(self) -> int: ...
+
+
+class _ThreadCall:
+    """One call of a plain ``def``. The thread and the event loop race to begin it or to withdraw it."""
+
+    __slots__ = ("_ticket", "error", "has_returned", "is_withdrawn", "job", "value")
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self._ticket = [True]  # Removing it is atomic, and costs less than a lock.
+        self.is_withdrawn = False
+        self.has_returned = False
+        self.value: Any = None
+        self.error: BaseException | None = None
+
+    @property
+    def has_begun(self) -> bool:
+        return not self._ticket and not self.is_withdrawn
+
+    def withdraw(self) -> None:
+        """Keep the function from being called, unless the thread has been faster."""
+        try:
+            self.is_withdrawn = self._ticket.pop()
+        except IndexError:
+            return
+
+    def run(
+        self, step: Step, context: Context, kwargs: Mapping[str, Any], on_begin: Callable[[], None] | None, job: Job
+    ) -> None:
+        """Call the function, in the job's thread."""
+        try:
+            self._ticket.pop()
+        except IndexError:
+            return
+        if on_begin is not None:
+            on_begin()
+        _thread_state.step, _thread_state.job = step, job
+        process = getpid()
+        try:
+            if THREAD_SCOPE in context:
+                with context[THREAD_SCOPE]():
+                    self.value = context.run(step.function, *step.args, **kwargs)
+            else:
+                self.value = context.run(step.function, *step.args, **kwargs)
+        except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
+            self.error = _explain_bad_arguments(step, problem)
+        finally:
+            _thread_state.step = _thread_state.job = None
+        self.has_returned = True
+        if getpid() != process:
+            exit_forked_child(self.error)
+
+
+class Execution:
+    """The execution of a step that has no timeout, unnamed limit, interceptors or resources."""
+
+    __slots__ = ("_call", "_context", "_done", "_facilities", "_is_called", "_reserved", "_step", "_task")
+
+    def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
+        self._facilities = facilities
+        self._step = step
+        self._context = context
+        self._done = done
+        self._task: asyncio.Task[Any] | None = None
+        self._reserved: Job | None = None  # the claim on a thread, until the function is handed to that thread
+        self._call: _ThreadCall | None = None
+        self._is_called = False  # an `async def` has been entered
+
+    @property
+    def has_begun(self) -> bool:
+        return self._is_called or (self._call is not None and self._call.has_begun)
+
+    @property
+    def has_timed_out(self) -> bool:
+        return False
+
+    @property
+    def thread_runs(self) -> bool:
+        return self._call is not None and not self._call.job.has_ended
+
+    def start(self) -> None:
+        if self._step.kind.is_async:
+            self._ask()
+        else:
+            self._reserved = job = Job(self._step.function)
+            self._facilities.threads.reserve(job, self._ask)
+
+    def _ask(self, job: Job | None = None) -> None:
+        """Begin now that the step has all that it needs, unless the handler or the holder objects."""
+        step = self._step
+        assert step.holder is not None, "only a step that has begun is detached"
+        if step.is_settled:
+            self.refuse_start(NotBegun())
+        elif step.holder.may_begin(step):
+            self.permit_start()
+
+    def permit_start(self) -> None:
+        step, facilities, job = self._step, self._facilities, self._reserved
+        if step.phase is AWAITING_START and step.is_settled:
+            self.refuse_start(NotBegun())
+            return
+        step.begin(facilities.now_ms())
+        if job is None:
+            self._run_task(self._call_async(step.kwargs))
+            return
+        self._reserved, self._call = None, _ThreadCall(job)
+        facilities.threads.run(job, partial(self._call.run, step, self._context, step.kwargs, None), self._returned)
+
+    def refuse_start(self, error: BaseException) -> None:
+        self._release_thread()
+        self._done(self._step, None, error)
+
+    def cancel(self) -> None:
+        self._abandon_thread()
+        if self._task is not None:
+            self._task.cancel()
+        self._release_thread()
+
+    def _release_thread(self) -> None:
+        job, self._reserved = self._reserved, None
+        if job is not None:
+            self._facilities.threads.release(job)
+
+    def _abandon_thread(self) -> None:
+        if (call := self._call) is not None:
+            call.withdraw()
+            call.job.abandon()
+            self._facilities.abandoned.add(self._step.invocation.id, self._step.completion_id, call.job)
+
+    async def _call_async(self, kwargs: Mapping[str, Any]) -> Any:
+        step = self._step
+        self._is_called = True
+        try:
+            awaitable = step.function(*step.args, **kwargs)
+        except TypeError as error:
+            raise _explain_bad_arguments(step, error)  # noqa: B904 - the cause is set
+        try:
+            return await awaitable
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise _wrap_exit(error) from error
+
+    def _returned(self) -> None:
+        call = self._call
+        assert call is not None
+        if self._step.phase is CANCELLED:
+            if inspect.iscoroutine(call.value):
+                call.value.close()
+        elif inspect.isawaitable(call.value):  # such as `lambda: charge(card)` with an async charge
+            self._run_task(_awaited(call.value))
+        else:
+            self._done(self._step, call.value, call.error)
+
+    def _run_task(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._task = task = self._facilities.loop.create_task(coroutine, context=self._context)
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[Any]) -> None:
+        self._task = None
+        error: BaseException | None
+        if task.cancelled():
+            error = asyncio.CancelledError("the step was cancelled by its own code")
+            if self._call is not None and inspect.iscoroutine(self._call.value):
+                self._call.value.close()  # It may never have started.
+        else:
+            error = task.exception()
+        if self._step.phase is not CANCELLED:
+            self._done(self._step, task.result() if error is None else None, error)
+
+
+class GuardedExecution(Execution):
+    """The execution of a step with a timeout, an unnamed limit, interceptors or resources."""
+
+    __slots__ = ("_called_at", "_decision", "_is_awaiting_thread", "_timeout", "_timer")
+
+    def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
+        super().__init__(facilities, step, context, done)
+        self._decision: asyncio.Future[BaseException | None] = facilities.loop.create_future()  # None: it may begin
+        self._timeout = asyncio.timeout(None)  # cancels the task when `_timer` says so
+        self._timer: asyncio.TimerHandle | None = None  # while the timeout runs
+        self._called_at: float | None = None  # when the function was first called, on the loop's clock
+        self._is_awaiting_thread = False
+
+    @property
+    def has_timed_out(self) -> bool:
+        return self._timeout.expired()
+
+    def start(self) -> None:
+        self._run_task(self._within_limit())
+
+    def permit_start(self) -> None:
+        self._decision.set_result(None)
+
+    def refuse_start(self, error: BaseException) -> None:
+        self._decision.set_result(error)
+
+    async def _within_limit(self) -> Any:
+        limit, limits = self._step.policy.limit, self._facilities.limits
+        if limit is None or limit.name:
+            return await self._prepare_and_run()
+        await limits.acquire(limit)
+        try:
+            return await self._prepare_and_run()
+        finally:
+            if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
+                self._call.job.on_end.append(partial(limits.release, limit))
+            else:
+                limits.release(limit)
+
+    async def _prepare_and_run(self) -> Any:
+        step, facilities = self._step, self._facilities
+        proceed: Callable[[], Awaitable[Any]]
+        try:
+            resources = await facilities.resources.of(needed_by(step.function, step.args, step.kwargs))
+        except Exception as error:
+            if step.around is None:
+                raise
+            proceed = partial(_raise, error)  # The interceptors see it as the step's failure.
+        else:
+            proceed = partial(self._call_function, {**step.kwargs, **resources})
+        try:
+            if not step.kind.is_async:
+                await self._reserve_thread()
+            self._ask()
+            refusal = await self._decision
+            if refusal is not None or step.is_settled:
+                raise refusal or NotBegun()
+            step.begin(facilities.now_ms())
+            return await self._within_timeout(proceed)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise _wrap_exit(error) from error
+        finally:
+            self._release_thread()
+
+    async def _reserve_thread(self) -> Job:
+        if self._reserved is None:
+            self._reserved, is_reserved = Job(self._step.function), asyncio.Event()
+            self._facilities.threads.reserve(self._reserved, lambda _: is_reserved.set())
+            try:
+                await is_reserved.wait()
+            except asyncio.CancelledError:
+                self._release_thread()
+                raise
+        return self._reserved
+
+    async def _within_timeout(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the interceptors and the function. Raises TimeoutError and their errors."""
+        step = self._step
+        try:
+            async with self._timeout:
+                if step.policy.timeout_seconds is not None:
+                    self._start_timer(self._facilities.loop.time() + step.policy.timeout_seconds)
+                return await (proceed() if step.around is None else step.around(proceed, self._facilities.resources))
+        except TimeoutError:
+            if self._timeout.expired():
+                raise TimeoutError(f"step {step.name!r} took longer than {step.policy.timeout_seconds:g} s") from None
+            raise
+        finally:
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+
+    def _start_timer(self, due: float) -> None:
+        self._timer = self._facilities.loop.call_at(due, self._check_timeout)
+
+    def _check_timeout(self) -> None:
+        """End the execution, unless its function was called later than its interceptors and still has time."""
+        seconds, call, now = self._step.policy.timeout_seconds, self._call, self._facilities.loop.time()
+        assert seconds is not None
+        if self._called_at is None:
+            due = now if call is None else now + seconds  # The thread is about to call the function.
+        else:
+            due = self._called_at + seconds
+        if call is not None and call.has_returned and self._is_awaiting_thread:
+            due = max(due, now + RETURNED_GRACE_SECONDS)
+        if due > now:
+            self._start_timer(due)
+        else:
+            self._timeout.reschedule(now)
+
+    def _note_call(self) -> None:
+        """Start the timeout afresh when the function is first called, which may be in its thread."""
+        if self._called_at is None:
+            self._called_at = self._facilities.loop.time()
+
+    async def _call_function(self, kwargs: Mapping[str, Any]) -> Any:
+        step = self._step
+        if step.policy.at_most_once and (self._is_called or self._call is not None):
+            raise UsageError(f"an interceptor called step {step.name!r} a second time, but it runs at most once")
+        if step.is_settled and not self.has_begun:
+            raise NotBegun
+        if step.kind.is_async:
+            self._note_call()
+            return await self._call_async(kwargs)
+        job = await self._reserve_thread()  # It has one, unless an interceptor calls it again.
+        returned = asyncio.Event()
+        self._reserved = None
+        self._call = call = _ThreadCall(job)
+        # Copy the context, because this task has entered it, and an abandoned thread may have too.
+        self._facilities.threads.run(
+            job, partial(call.run, step, copy_context(), kwargs, self._note_call), returned.set
+        )
+        self._is_awaiting_thread = True
+        try:
+            await returned.wait()
+        except asyncio.CancelledError:
+            self._abandon_thread()
+            raise
+        finally:
+            self._is_awaiting_thread = False
+        if call.error is not None:
+            raise call.error
+        return await call.value if inspect.isawaitable(call.value) else call.value
+
+
+async def _raise(error: Exception) -> Any:
+    raise error
+
+
+def _explain_bad_arguments(step: Step, error: BaseException) -> BaseException:
+    """Convert a TypeError from binding the step's arguments into a UsageError, because a retry can't fix it."""
+    trace = error.__traceback__
+    if not isinstance(error, TypeError) or (trace is not None and trace.tb_next is not None):
+        return error
+    code = getattr(step.function, "__code__", None)
+    where = "" if code is None else f", which is in {code.co_filename}:{code.co_firstlineno}"
+    usage_error = UsageError(f"step {step.name!r} can't be called with these arguments: {error}{where}")
+    usage_error.__cause__ = error
+    return usage_error
+
+
+def _wrap_exit(error: BaseException) -> RuntimeError:
+    wrapped = RuntimeError(f"the step raised {type(error).__name__}")
+    wrapped.__cause__ = error
+    return wrapped
+
+
+async def _awaited(awaitable: Awaitable[Any]) -> Any:
+    """Await a step, wrapping SystemExit and KeyboardInterrupt, with which a task would stop the whole event loop."""
+    try:
+        return await awaitable
+    except (SystemExit, KeyboardInterrupt) as error:
+        raise _wrap_exit(error) from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.repair import (
@@ -16,6 +17,7 @@ from holdfast_partition_processor.machine.repair import (
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.pause import paused_since_ms
@@ -190,3 +192,28 @@ def test_a_lost_schedule_of_registered_code_is_created_again():
     assert world.repair().schedules == [name]
     assert world.tables[1].get(t.SCHEDULES, b"", schedule_id(name)) is not None
     assert world.repair().schedules == []
+
+
+def test_only_unfinished_invocations_whose_journal_needs_the_lost_deployment_are_paused():
+    world = World()
+    sleep = pb.SleepCommandMessage(wake_up_time=10**9, result_completion_id=1).SerializeToString()
+    killed, without_journal = replace(world.new_call(1), completion_retention_ms=10**9), world.new_call(1)
+    world.apply(1, killed, without_journal)
+    world.apply(1, c.Effects(killed.id, 1, (c.StoredFrame(MessageType.SLEEP, sleep),), "dp_new"), c.Kill(killed.id))
+    world.apply(1, c.Effects(without_journal.id, 1, (), "dp_new"))
+    assert (world.row(killed.id).status, world.row(without_journal.id).deployment) == (Status.COMPLETED, "dp_new")
+    repairs = world.repair()
+    assert (repairs.unknown_deployments, repairs.unknown_services) == ({}, {"greeter": 1})
+    assert world.row(without_journal.id).status is Status.INVOKED
+
+
+def test_a_recovered_cluster_neither_continues_the_old_archive_nor_reports_a_loss_again():
+    world = World()
+    world.apply(0, c.PutDocument(ARCHIVE_DOCUMENT, b"old"))
+    world.send(0, 1)
+    world.ship(0, 1)
+    world.lose(1, keep=0)
+    first = world.repair()
+    assert (len(first.lost), first.uncounted) == (1, [])
+    assert world.tables[0].get(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode()) is None
+    assert world.repair().lost == []

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import shutil
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
+import lmdb
 import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.recovery import rebuild
+from holdfast_cluster.recovery import rebuild, survivors
 from holdfast_log.node.founding import NewWal
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.record import Record, RecordKind
 from holdfast_log.runtime.disk import FileDisk
-from holdfast_log.types import Entry, EntryKind, WrongDirectory, public_log_group
-from holdfast_log.wal.identity import NodeIdentity, lock_directory
+from holdfast_log.types import Entry, EntryKind, WalCorrupted, WrongDirectory, public_log_group
+from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, lock_directory
 from holdfast_log.wal.reader import WalReader
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
@@ -32,18 +35,29 @@ MIB = 1024 * 1024
 WHOLE = {0: [1], 1: [2], LOG: [3]}
 
 
-def survivor(path: Path, logs: dict[int, list[int]], *, term: int = 1, cluster: str = "old") -> Path:
-    """Write a directory of two partitions, with one uncommitted entry for each number: a call, or a payload."""
+def survivor(
+    path: Path,
+    logs: dict[int, list[int]],
+    *,
+    term: int = 1,
+    cluster: str = "old",
+    trimmed: dict[int, int] | None = None,
+) -> Path:
+    """Write a directory of two partitions, with one uncommitted entry for each number: a call, or a payload.
+
+    ``trimmed`` has the index after which a group's log starts.
+    """
+    trimmed = trimmed or {}
     path.mkdir(parents=True)
     identity = NodeIdentity(cluster, path.name)
     with closing(
         NewWal(FileDisk(), str(path), identity, partitions=2, voters="abc", term=term, segment_bytes=MIB)
     ) as new:
         for group in logs:
-            new.start_group(group, 0)
+            new.start_group(group, trimmed.get(group, 0))
     with closing(Wal.open(f"{path}/journal", disk=FileDisk(), identity=identity, segment_bytes=MIB)) as wal:
         for group, numbers in logs.items():
-            for index, number in enumerate(numbers, 1):
+            for index, number in enumerate(numbers, 1 + trimmed.get(group, 0)):
                 payload = b"%d" % number if group == LOG else encode_batch(number, [invoke(number, key=group << 63)])
                 wal.write([Record(group, RecordKind.NORMAL, term, index, payload)])
         wal.write([Record(0, RecordKind.HARD_STATE, term, 0)])
@@ -65,6 +79,10 @@ def calls(directory: Path, partition: int) -> list[int]:
         asyncio.run(store.close())
 
 
+def new_wal(directory: Path):
+    return closing(WalReader(str(directory / "journal"), NodeIdentity("new", "first")))
+
+
 def files(directory: Path) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in directory.rglob("*") if each.is_file() and each.name != "lock"}
 
@@ -83,7 +101,7 @@ def test_each_group_comes_from_its_most_recent_replica(tmp_path):
 
     assert [group["node"] for group in json.loads(result.stdout)["groups"]] == ["b", "1", "1"]
     assert (calls(new, 0), calls(new, 1)) == ([1, 9], [4, 5])
-    with closing(WalReader(str(new / "journal"), NodeIdentity("new", "first"))) as wal:
+    with new_wal(new) as wal:
         term = wal.indexes[LOG].term
         assert list(wal.entries(LOG, 1)) == [
             [Entry(term, 1, EntryKind.NORMAL, b"7"), Entry(term, 2, EntryKind.NORMAL, b"8")]
@@ -209,3 +227,89 @@ def test_the_directory_of_a_running_node_is_refused(tmp_path):
         assert "stop it first" in recover(tmp_path / "new", a, "--yes").stderr
     finally:
         disk.close(lock)
+
+
+def test_the_new_logs_start_beyond_all_that_the_lost_nodes_can_have_written(tmp_path):
+    a, b = survivor(tmp_path / "a", WHOLE), survivor(tmp_path / "b", {0: [1, 4, 5]}, term=5_000_000)
+    assert recover(tmp_path / "new", a, b, "--yes").exit_code == 0
+    with new_wal(tmp_path / "new") as wal:
+        logs = [wal.indexes[partition] for partition in (0, 1)]
+    assert [(log.first, log.last) for log in logs] == [(1_000_000_004, 1_000_000_003)] * 2
+    assert all(log.term > 5_000_001 for log in logs)
+
+
+def test_damage_to_the_last_write_of_a_recovery_is_not_taken_for_a_torn_tail(tmp_path):
+    recover(tmp_path / "new", survivor(tmp_path / "a", WHOLE), "--yes")
+    [segment] = (tmp_path / "new" / "journal").iterdir()
+    content = bytearray(segment.read_bytes())
+    content[content.rindex((1_000_000_001).to_bytes(8, "little"))] ^= 1
+    segment.write_bytes(content)
+    with pytest.raises(WalCorrupted), new_wal(tmp_path / "new"):
+        pass
+
+
+def test_a_log_that_does_not_continue_its_tables_gives_way_to_an_older_replica(tmp_path):
+    a, b = survivor(tmp_path / "a", WHOLE | {1: [6]}, trimmed={1: 3}), survivor(tmp_path / "b", WHOLE)
+    result = recover(tmp_path / "new", a, b, "--yes")
+    assert "its log starts at entry 4" in result.stderr
+    assert calls(tmp_path / "new", 1) == [2]
+
+
+def test_tables_that_open_but_have_an_unreadable_row_give_way_to_an_older_replica(tmp_path):
+    damaged = tmp_path / "damaged"
+    recover(damaged, survivor(tmp_path / "a", WHOLE | {1: [2, 5]}, cluster="older"), "--yes", cluster="old")
+    with lmdb.open(str(damaged / "partitions" / "1"), max_dbs=100) as file, file.begin(write=True) as transaction:
+        rows = transaction.cursor(file.open_db(t.INVOCATIONS.name.encode(), transaction))
+        assert rows.first()
+        rows.put(rows.key(), b"\xc1")
+    result = recover(tmp_path / "new", damaged, survivor(tmp_path / "b", WHOLE), "--yes")
+    assert f"partition 1 in {damaged} is unusable" in result.stderr
+    assert calls(tmp_path / "new", 1) == [2]
+
+
+def test_a_public_log_keeps_its_indexes_and_comes_from_a_replica_that_has_entries(tmp_path):
+    only_snapshot = survivor(tmp_path / "a", WHOLE | {LOG: []}, trimmed={LOG: 20})
+    b = survivor(tmp_path / "b", {0: [1], LOG: [7, 8]}, trimmed={LOG: 10})
+    assert recover(tmp_path / "new", only_snapshot, b, "--yes").exit_code == 0
+    with new_wal(tmp_path / "new") as wal:
+        assert (wal.indexes[LOG].first, wal.indexes[LOG].last) == (11, 12)
+
+
+def test_a_lost_public_log_is_founded_again(tmp_path):
+    recover(tmp_path / "new", survivor(tmp_path / "a", WHOLE | {LOG: []}), "--yes", "--accept-lost-partitions")
+    with new_wal(tmp_path / "new") as wal:
+        assert wal.indexes[LOG].term == wal.indexes[0].term
+
+
+def test_a_further_process_that_has_only_its_tables_is_a_survivor(tmp_path):
+    a = survivor(tmp_path / "a", WHOLE)
+    recover(
+        a / "processes" / "1", survivor(tmp_path / "b", WHOLE | {1: [2, 5]}, cluster="older"), "--yes", cluster="old"
+    )
+    shutil.rmtree(a / "processes" / "1" / "journal")
+    assert recover(tmp_path / "new", a, "--yes").exit_code == 0
+    assert calls(tmp_path / "new", 1) == [2, 5]
+
+
+def test_an_unfinished_recovery_is_no_survivor(tmp_path):
+    (survivor(tmp_path / "a", WHOLE) / UNFINISHED_RESTORE).touch()
+    result = recover(tmp_path / "new", tmp_path / "a", "--yes")
+    assert (result.exit_code, "unfinished restore" in result.stderr) == (1, True)
+
+
+def test_a_survivor_that_cannot_be_locked_counts_only_if_it_is_read_only_and_then_is_named(tmp_path, monkeypatch):
+    a, read_only = survivor(tmp_path / "a", WHOLE), Mock(side_effect=OSError(errno.EROFS, "Read-only file system"))
+    monkeypatch.setattr(survivors, "lock_directory", Mock(side_effect=OSError(errno.EACCES, "Permission denied")))
+    assert recover(tmp_path / "new", a, "--yes").exit_code == 1
+    monkeypatch.setattr(survivors, "lock_directory", read_only)
+    monkeypatch.setattr(rebuild, "write_successor", read_only)
+    result = recover(tmp_path / "new", a, "--yes")
+    assert (result.exit_code, "never start a node on it" in result.stderr) == (0, True)
+
+
+def test_a_replica_that_its_node_has_dropped_is_not_used(tmp_path):
+    a, b = survivor(tmp_path / "a", WHOLE | {1: [6, 7]}), survivor(tmp_path / "b", WHOLE)
+    with survivors.open_survivors([a, b]) as found:
+        assert [each.path for each in found.ranked(1)] == [a, b]
+        found.directories[0].wal.indexes[1].dropped = True
+        assert [each.path for each in found.ranked(1)] == [b]

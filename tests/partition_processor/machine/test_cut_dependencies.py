@@ -54,8 +54,15 @@ def test_a_message_waits_until_its_source_has_sent_it():
 
 
 def test_the_deletion_of_a_message_waits_until_its_target_has_it():
-    assert cut(replay(0, c.OutboxShipped(1, 5), sent=5), replay(1, received=4)) == [(0, 1), (0, None)]
-    assert cut(replay(0, c.OutboxShipped(1, 5), sent=5), replay(1, c.Ingest(0, 5, CALL))) == [(1, None), (1, None)]
+    def source(reported):
+        result = replay(0, c.OutboxShipped(1, reported), sent=5)
+        for sequence in (3, 5):
+            result.storage.put(t.OUTBOX, (1).to_bytes(2, "big"), sequence.to_bytes(8, "big"), CALL)
+        return result
+
+    assert cut(source(5), replay(1, received=3)) == [(0, 1), (0, None)]
+    assert cut(source(5), replay(1, c.Ingest(0, 5, CALL), received=3)) == [(1, None), (1, None)]
+    assert cut(source(4), replay(1, received=3)) == [(1, None), (0, None)], "message 4 went to another target"
 
 
 @pytest.mark.parametrize(("until_ms", "index"), [(99, 0), (100, 1), (199, 1), (200, 2)])

@@ -4033,19 +4033,23 @@ class BackupStatus(_message.Message):
     LAG_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    VERIFIED_MS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """Whether any node has a backup.url. If not, the other fields are empty."""
     url: _builtins.str
     """The URL of the cluster's archive."""
     restorable_from_ms: _builtins.int
-    """The start of the latest range without gaps; 0 while a snapshot is missing."""
+    """The start of the latest range without gaps; 0 before the archive's first record."""
     restorable_until_ms: _builtins.int
+    """The time of the archive's record: a restore has all that was acknowledged before."""
     oldest_snapshot_ms: _builtins.int
     """The earliest restorable time. It is before restorable_from_ms if there are gaps."""
     lag_ms: _builtins.int
-    """The age of the oldest acknowledged change that a restore would lack."""
+    """The age of the archive's record. A restore may lack later changes."""
     problem: _builtins.str
     """Why the backup is failing; empty if it works."""
+    verified_ms: _builtins.int
+    """When `holdfast backup verify` last succeeded; 0 if it never has."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupGroup]: ...
     def __init__(
@@ -4059,10 +4063,11 @@ class BackupStatus(_message.Message):
         lag_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
         groups: _abc.Iterable[Global___BackupGroup] | None = ...,
+        verified_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4083,6 +4088,8 @@ class BackupGroup(_message.Message):
     OLDEST_SNAPSHOT_MS_FIELD_NUMBER: _builtins.int
     NEWEST_SNAPSHOT_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    COMMITTED_INDEX_FIELD_NUMBER: _builtins.int
+    RECORDED_INDEX_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """"partition 0" or "log 0"."""
     number: _builtins.int
@@ -4092,10 +4099,15 @@ class BackupGroup(_message.Message):
     archived_index: _builtins.int
     """The last entry in the store."""
     lag_ms: _builtins.int
+    """The age of the oldest change that the leader has not uploaded."""
     restorable_from_ms: _builtins.int
     oldest_snapshot_ms: _builtins.int
     newest_snapshot_ms: _builtins.int
     problem: _builtins.str
+    committed_index: _builtins.int
+    """The last entry that the leader has committed."""
+    recorded_index: _builtins.int
+    """The entry that a restore reaches according to the archive's record."""
     def __init__(
         self,
         *,
@@ -4108,10 +4120,12 @@ class BackupGroup(_message.Message):
         oldest_snapshot_ms: _builtins.int = ...,
         newest_snapshot_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
+        committed_index: _builtins.int = ...,
+        recorded_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_index", b"archived_index", "lag_ms", b"lag_ms", "name", b"name", "newest_snapshot_ms", b"newest_snapshot_ms", "node", b"node", "number", b"number", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_index", b"archived_index", "committed_index", b"committed_index", "lag_ms", b"lag_ms", "name", b"name", "newest_snapshot_ms", b"newest_snapshot_ms", "node", b"node", "number", b"number", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "recorded_index", b"recorded_index", "restorable_from_ms", b"restorable_from_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,12 +74,16 @@ class _OnMaxAttemptsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnMaxAt
     ON_MAX_ATTEMPTS_UNSPECIFIED: _OnMaxAttempts.ValueType  # 0
     PAUSE: _OnMaxAttempts.ValueType  # 1
     KILL: _OnMaxAttempts.ValueType  # 2
+    FAIL: _OnMaxAttempts.ValueType  # 3
+    """the failure is raised in the handler: in a step as its result, otherwise as the cancel signal's"""
 
 class OnMaxAttempts(_OnMaxAttempts, metaclass=_OnMaxAttemptsEnumTypeWrapper): ...
 
 ON_MAX_ATTEMPTS_UNSPECIFIED: OnMaxAttempts.ValueType  # 0
 PAUSE: OnMaxAttempts.ValueType  # 1
 KILL: OnMaxAttempts.ValueType  # 2
+FAIL: OnMaxAttempts.ValueType  # 3
+"""the failure is raised in the handler: in a step as its result, otherwise as the cancel signal's"""
 Global___OnMaxAttempts: _TypeAlias = OnMaxAttempts  # noqa: Y015
 
 @_typing.final
@@ -659,6 +663,7 @@ class Open(_message.Message):
     STEP_REPORTS_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
     STEP_PROGRESS_FIELD_NUMBER: _builtins.int
+    STEP_ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     service: _builtins.str
@@ -697,6 +702,8 @@ class Open(_message.Message):
     """the number of awakeables created before the last checkpoint; numbering continues there"""
     step_reports: _builtins.bool
     """the node accepts StepReport; false until all nodes can store it"""
+    step_attempts_max: _builtins.int
+    """Set if the handler's policy is FAIL: a step without limits of its own gives up after this many executions."""
     request_response: _builtins.bool
     """no frame can reach the endpoint after this request"""
     predecessor: _builtins.int
@@ -744,12 +751,13 @@ class Open(_message.Message):
         step_reports: _builtins.bool = ...,
         failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
         step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
+        step_attempts_max: _builtins.int = ...,
         request_response: _builtins.bool = ...,
         predecessor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

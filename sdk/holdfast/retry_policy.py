@@ -54,6 +54,20 @@ def point_ms(at: datetime) -> int:
     return round(at.timestamp() * 1000)
 
 
+def deadline_text(deadline: When, delay: When | None, now_ms: int) -> str:
+    """Return a call's deadline as the duration that nodes count from the end of its delay.
+
+    Raises TypeError, ValueError.
+    """
+    if not isinstance(deadline, datetime):
+        return f"{wait_ms(deadline, 'deadline')}ms"
+    if isinstance(delay, datetime):
+        start_ms = max(point_ms(delay), now_ms)
+    else:
+        start_ms = now_ms + wait_ms(delay or 0, "delay")
+    return f"{max(0, point_ms(deadline) - start_ms)}ms"
+
+
 def _seconds(duration: Duration, what: str) -> float:
     if isinstance(duration, timedelta):
         return duration.total_seconds()

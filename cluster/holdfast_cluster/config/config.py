@@ -389,7 +389,8 @@ class ServicesConfig(Section, frozen=True):
         int, Meta(ge=1, le=1_000_000_000, description="Attempts without progress before retry_on_max_attempts.")
     ] = SERVICES.retry_max_attempts
     retry_on_max_attempts: Annotated[
-        Literal["pause", "kill"], Meta(description="pause: wait for an operator; kill: fail the invocation.")
+        Literal["fail", "pause", "kill"],
+        Meta(description="pause: wait for an operator; fail: raise an error in the handler; kill: end it at once."),
     ] = "pause"
 
 

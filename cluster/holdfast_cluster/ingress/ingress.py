@@ -76,6 +76,7 @@ from holdfast_partition_processor.model.ids import (
     invocation_id_of,
     workflow_id,
 )
+from holdfast_partition_processor.model.release import ENDINGS_FORMAT, UpgradeIncomplete
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
@@ -146,8 +147,13 @@ class Ingress:
         *,
         catch_up: Callable[[Callable[[], None]], None] = lambda done: done(),
         tracing: IngressTracing | None = None,
+        behind: Callable[[int], list[str]] = lambda _: [],
     ) -> None:
-        """``catch_up`` calls its argument once ``catalog`` holds everything that was registered before."""
+        """``catch_up`` calls its argument once ``catalog`` holds everything that was registered before.
+
+        ``behind`` returns the nodes that may be unable to read a log format.
+        """
+        self._behind = behind
         self._tracing = tracing
         self.options = options or IngressOptions()
         self.clock_ms = clock_ms
@@ -589,9 +595,13 @@ class Ingress:
         """Return the limits that apply to this call. Raises IngressError."""
         call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
         try:
-            return self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
+            flow = self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
         except CatalogError as error:
             raise ingress_error.from_catalog(error) from None
+        # A leader of an earlier release would overlook a deadline, so it can't be left to refuse the call.
+        if flow is not None and flow.deadline_ms and (behind := self._behind(ENDINGS_FORMAT)):
+            raise IngressError(503, f"deadline: {UpgradeIncomplete(behind)}")
+        return flow
 
     def _sweep(self) -> None:
         """Fail the requests that have exceeded `ingress.request_timeout`."""

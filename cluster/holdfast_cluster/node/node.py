@@ -165,7 +165,7 @@ class Node:
         )
         self.ingress = Ingress(
             self.router, lambda: self.deployments.catalog, clock_ms, _ingress_options(config),
-            catch_up=self.deployments.catch_up, tracing=tracing,
+            catch_up=self.deployments.catch_up, tracing=tracing, behind=self._cluster_behind,
         )  # fmt: skip
         tokens = self.security.tokens
         signing_key = SigningKey(self)
@@ -353,6 +353,12 @@ class Node:
         self.administration.jobs.wake()
         if self._fabric is not None:
             self._format_upgrade.leadership_changed()
+
+    def _cluster_behind(self, entry_format: int) -> list[str]:
+        """Like `_behind`, but a member that is down does not count once a partition here has recorded the format."""
+        if self.log is None or any(each.has_format(entry_format) for each in self.processors.values()):
+            return []
+        return self._behind(self.log, entry_format)
 
     def _behind(self, log: LogNode, entry_format: int) -> list[str]:
         """Return the cluster members that may be unable to read entries of this format."""

@@ -30,7 +30,7 @@ ROUTES = Routes()
 ServiceType = Literal["Service", "VirtualObject", "Workflow"]
 HandlerType = Literal["Shared", "Exclusive", "Workflow"]
 _SERVICE_TYPES: dict[int, ServiceType] = {ep.VIRTUAL_OBJECT: "VirtualObject", ep.WORKFLOW: "Workflow"}
-_ON_MAX_ATTEMPTS: dict[int, Literal["Kill", "Pause"]] = {ep.KILL: "Kill", ep.PAUSE: "Pause"}
+_ON_MAX_ATTEMPTS: dict[int, Literal["Kill", "Pause", "Fail"]] = {ep.KILL: "Kill", ep.PAUSE: "Pause", ep.FAIL: "Fail"}
 _DURATIONS = (
     "idempotency_retention",
     "workflow_completion_retention",
@@ -80,7 +80,7 @@ class RetryPolicy(TypedDict):
     exponentiation_factor: float | None
     max_attempts: int | None
     max_interval: str | None
-    on_max_attempts: Literal["Kill", "Pause"] | None
+    on_max_attempts: Literal["Kill", "Pause", "Fail"] | None
 
 
 class PartialPreload(TypedDict):

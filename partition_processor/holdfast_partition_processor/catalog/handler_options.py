@@ -44,7 +44,7 @@ _PURPOSES: dict[str, tuple[frozenset[HandlerType], str]] = {
     ),
 }
 """The options that affect only some handler types: those types, and the option's purpose for messages."""
-_ON_MAX_ATTEMPTS = {ep.ON_MAX_ATTEMPTS_UNSPECIFIED: None, ep.PAUSE: "pause", ep.KILL: "kill"}
+_ON_MAX_ATTEMPTS = {ep.ON_MAX_ATTEMPTS_UNSPECIFIED: None, ep.PAUSE: "pause", ep.KILL: "kill", ep.FAIL: "fail"}
 
 
 class OptionRefused(Exception):
@@ -60,7 +60,8 @@ def read_options(where: str, options: ep.Options) -> HandlerOptions:
             raise OptionRefused(f"{name} of {where} must be between {least:.0f} and {most:.0f}, got {value}")
     if options.retry_on_max_attempts not in _ON_MAX_ATTEMPTS:
         raise OptionRefused(
-            f"retry_on_max_attempts of {where} must be 1 (PAUSE) or 2 (KILL), got {options.retry_on_max_attempts}"
+            f"retry_on_max_attempts of {where} must be 1 (PAUSE), 2 (KILL) or 3 (FAIL), "
+            f"got {options.retry_on_max_attempts}"
         )
     given["retry_on_max_attempts"] = _ON_MAX_ATTEMPTS[options.retry_on_max_attempts]
     if options.eager_state:

@@ -25,6 +25,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from holdfast_partition_processor.catalog import failure_handlers
 from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes, expiry_notes
@@ -119,6 +120,7 @@ def plan_registration(
     _check_protocol(manifest, address)
     try:
         check_limits(manifest.services)
+        failure_handlers.check(manifest.services, {name: each.service for name, each in catalog.services.items()})
     except BadFlow as error:
         raise IncompatibleDeployment(str(error)) from None
     if not (force or breaking):

@@ -33,6 +33,7 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
 )
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.endings import EXPIRES, unguarded
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 
 NAME_BYTES_MAX = 128
@@ -261,7 +262,7 @@ def _options(where: str, options: ep.Options) -> HandlerOptions:
 
 
 def _metadata(where: str, items: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
-    pairs = tuple(sorted(items))
+    pairs = tuple(sorted(unguarded(dict(items), EXPIRES).items()))
     if len(pairs) > METADATA_ENTRIES_MAX:
         raise DiscoveryError(f"metadata of {where} has {len(pairs)} entries, the limit is {METADATA_ENTRIES_MAX}")
     for key, value in pairs:

@@ -4,7 +4,7 @@ Unless the endpoint asks for something else, a failed attempt is retried after a
 exhausted::
 
     failed before    0        1        2      ...    max_attempts - 1
-    then             initial  x factor x factor²     pause or give up
+    then             initial  x factor x factor²     pause, unwind or give up
 
 An *attempt* is one run of a handler. Its *endpoint* is the app that runs it, and a *session* is the connection that all
 attempts at one process of that app share.
@@ -15,7 +15,15 @@ from __future__ import annotations
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Settings
-from holdfast_partition_processor.model.command import AttemptFailed, Failure, GiveUp, Pause, Retry
+from holdfast_partition_processor.model.command import (
+    AfterFailure,
+    AttemptFailed,
+    Failure,
+    GiveUp,
+    Pause,
+    Retry,
+    Unwind,
+)
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -39,6 +47,7 @@ DELAY_MS_MAX = 365 * 86_400_000
 """Longest delay that an endpoint may ask for: a year. The invocation can be resumed or cancelled earlier."""
 FIXED_DELAY = "retry_delay_ms"
 """Metadata key of a failure whose retry delay is owed to the endpoint. A reconnection must not shorten that delay."""
+_ON_MAX_ATTEMPTS: dict[str, AfterFailure] = {"pause": Pause(), "fail": Unwind(), "kill": GiveUp()}
 
 
 class Failed(msgspec.Struct, frozen=True):
@@ -49,7 +58,7 @@ class Failed(msgspec.Struct, frozen=True):
     """
 
     failure: Failure
-    then: Retry | Pause | GiveUp | None = None
+    then: AfterFailure | None = None
     delay_ms: int | None = None
     related: tuple[int, str, int] = (-1, "", -1)
     reached: bool = True
@@ -158,6 +167,10 @@ def command(
         limited=failed.limited and failed.reached,
         together=failed.together,
     )
+    if (
+        isinstance(decided, GiveUp) and settings.retry_on_max_attempts == "fail"
+    ):  # The app knows that retries are futile.
+        decided = Unwind()
     metadata = failed.failure.metadata
     if isinstance(decided, GiveUp):
         metadata = tuple((name, text) for name, text in metadata if name != "stacktrace")
@@ -189,7 +202,7 @@ def decide(
     free_before: int = 0,
     limited: bool = True,
     together: bool = False,
-) -> Retry | Pause | GiveUp:
+) -> AfterFailure:
     """Return what follows a failure.
 
     ``failed_before`` counts the failed attempts since the last stored command, and ``jitter`` is in [0, 1).
@@ -202,7 +215,7 @@ def decide(
     """
     assert 0 <= jitter < 1
     if limited and failed_before - free_before + 1 >= settings.retry_max_attempts:
-        return GiveUp() if settings.retry_on_max_attempts == "kill" else Pause()
+        return _ON_MAX_ATTEMPTS[settings.retry_on_max_attempts]
     if asked_delay_ms is not None:
         return Retry(now_ms + min(asked_delay_ms, DELAY_MS_MAX))
     return Retry(

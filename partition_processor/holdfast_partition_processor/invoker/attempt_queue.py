@@ -22,6 +22,7 @@ from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attemp
 from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
+from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
 from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, InvokedBy, WithdrawAttempt
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_RESUMED
 from holdfast_partition_processor.model.invocation import Invocation
@@ -52,7 +53,7 @@ class AttemptQueue:
         self.backlogs = defaultdict[str, Backlog](Backlog)
         """By service, the queued attempts that are new work from clients."""
         self.may_expire = False
-        """Whether any attempt of this term has had an expiry. Until then `expire_unsent` need not scan them."""
+        """Whether any attempt of this term has had an expiry or a deadline. Until then `expire_unsent` has no work."""
         self._slots_held = slots_held
         self._host = host
         self._attempts = attempts
@@ -106,9 +107,13 @@ class AttemptQueue:
 
         The expiry timer can't do that, since only the invoker knows whether a running attempt was sent."""
         row = attempt.invocation
-        if not row.may_expire or self._host.now_ms() < row.expiry_ms:
+        if row.may_expire and self._host.now_ms() >= row.expiry_ms:
+            failure = EXPIRED
+        elif 0 < row.deadline_at_ms <= self._host.now_ms() and not row.has_reached_app:
+            failure = deadline_failure(row)
+        else:
             return False
-        failed = AttemptFailed(row.id, row.attempt, EXPIRED, GiveUp(), incarnation=row.incarnation, reached=False)
+        failed = AttemptFailed(row.id, row.attempt, failure, GiveUp(), incarnation=row.incarnation, reached=False)
         self._withdraw(attempt, "the invocation has expired", failed)
         return True
 

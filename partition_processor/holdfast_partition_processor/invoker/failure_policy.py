@@ -11,14 +11,17 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_failure import Failed
 from holdfast_partition_processor.invoker.host import InvokerHost
-from holdfast_partition_processor.model.command import AttemptFailed
+from holdfast_partition_processor.model.command import AttemptFailed, Pause, Unwind
 from holdfast_partition_processor.model.counts import AttemptCounts, FailureClass
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import ENDINGS_FORMAT
 
 
 class FailurePolicy:
@@ -40,7 +43,7 @@ class FailurePolicy:
 
         ``progressed`` is whether the attempt has stored a command, in which case this failure counts as the first.
         """
-        return attempt_failure.command(
+        command = attempt_failure.command(
             failed,
             invocation,
             deployment=attempt.pin,
@@ -50,6 +53,9 @@ class FailurePolicy:
             now_ms=self._host.now_ms(),
             jitter=self._rng.random(),
         )
+        if isinstance(command.then, Unwind) and self._host.behind(ENDINGS_FORMAT):  # Only this node's settings say so.
+            return replace(command, then=Pause())
+        return command
 
     def count_failure(self, reason: FailureClass, invocation: Invocation, command: AttemptFailed) -> None:
         self._counts.failures[reason] += 1

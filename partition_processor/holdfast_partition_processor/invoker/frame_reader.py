@@ -233,6 +233,12 @@ class FrameReader(msgspec.Struct, eq=False):
         self.reads_lists = not self.stream.defers_input
         return self._read_command(received, frame, flags)
 
+    def _read_promise_result(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Record how long the result is kept if the workflow key has no run."""
+        self._read_command(received, frame, flags)
+        target = self.invocation.target
+        return replace(frame, resolved=ResolvedCall(target, self.catalog().workflow_retention_ms(target.service)))
+
     def _read_call(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
         """Resolve the callee, so that the log records its target and options as of this moment."""
         self._read_command(received, frame, flags)
@@ -391,6 +397,7 @@ _READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | No
     M.PROPOSE_RUN_COMPLETION: FrameReader._read_proposal,
     M.ATTACH_INVOCATION: FrameReader._read_attach,
     M.READ_LIST: FrameReader._read_list,
+    M.COMPLETE_PROMISE: FrameReader._read_promise_result,
     M.CALL: FrameReader._read_call,
     M.ONE_WAY_CALL: FrameReader._read_call,
     M.STEP_LIMIT: FrameReader._read_step_limit,

@@ -32,7 +32,7 @@ SCHEDULES_AT_ONCE = 4
 CLEANUP_KINDS = frozenset(
     (
         *(TimerKind.PURGE, TimerKind.PURGE_JOURNAL, TimerKind.PURGE_OBJECT, TimerKind.PURGE_STREAM),
-        TimerKind.EXPIRE_STATE,
+        *(TimerKind.EXPIRE_STATE, TimerKind.EXPIRE_PROMISE),
     )
 )
 CLEANUP_AT_ONCE = 16

@@ -30,7 +30,6 @@ from holdfast_partition_processor.machine.deployments import (
 from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.invocation.lifecycle import (
     apply_limit_taken,
-    apply_timer_fired,
     apply_withdraw_attempt,
 )
 from holdfast_partition_processor.machine.invocation.operations import (
@@ -42,6 +41,7 @@ from holdfast_partition_processor.machine.invocation.operations import (
 )
 from holdfast_partition_processor.machine.invocation.restart import apply_restart
 from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_notify
+from holdfast_partition_processor.machine.invocation.timers import apply_timer_fired
 from holdfast_partition_processor.machine.jobs import (
     apply_add_job_items,
     apply_advance_job_part,

@@ -123,6 +123,14 @@ class InvocationStopped(msgspec.Struct, frozen=True):
     failure: Failure
 
 
+class PromiseDropped(msgspec.Struct, frozen=True):
+    """Report that a promise was completed for a workflow key whose run did not start in time, and was deleted."""
+
+    workflow: str
+    key: str
+    name: str
+
+
 class InvocationTimed(msgspec.Struct, frozen=True, gc=False):
     """Record the time from an invocation's acceptance to its completion, for the metrics history."""
 
@@ -249,6 +257,7 @@ Action: TypeAlias = (
     | InvocationCompleted
     | InvocationStopped
     | InvocationTimed
+    | PromiseDropped
     | LimitServed
     | LimitWaited
     | YieldPermits

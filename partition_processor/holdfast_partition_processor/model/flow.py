@@ -114,6 +114,16 @@ class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.declared if self.rule is None else self.rule
 
 
+class FailureHandler(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The handler that is called when an invocation fails, as the catalog described it when the call was accepted."""
+
+    service: str
+    handler: str
+    type: int  # A `HandlerType`.
+    journal_retention_ms: int = 0
+    flow: Flow | None = None  # Without the limits whose names depend on the input.
+
+
 class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The flow control of one invocation. All invocations acquire ``uses`` in the same order, to avoid deadlock."""
 
@@ -123,6 +133,8 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_ms: int = 0  # The invocation fails if it has not started within this time; 0 for never.
     scope: str = ""  # The scope in which it was called.
     limit_key: str = ""  # The limit key within the scope.
+    deadline_ms: int = 0  # The invocation is stopped if it has not ended within this time; 0 for never.
+    on_failure: FailureHandler | None = None
 
 
 class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):

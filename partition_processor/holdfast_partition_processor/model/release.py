@@ -18,9 +18,11 @@ from msgspec.structs import replace
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.audit import RecordAudit
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import DEADLINE, ON_FAILURE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.workers import version_at
 
@@ -59,6 +61,10 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
 
+ENDINGS_FORMAT = 4
+"""Introduced deadlines, failure handlers and `Unwind`."""
+PROMISE_TERMS_FORMAT = 4
+"""From this format on, a promise is not kept for ever for a workflow key that has no run."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -66,11 +72,13 @@ def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
         case c.Invoke(flow=flow, attributes=attributes):
-            return 1 if flow is None and not attributes else 2
-        case c.Effects(interruptions=int()) | c.AttemptFailed(interruptions=int()):
+            return 1 if flow is None and not attributes else max(2, flow_format(flow))
+        case c.AttemptFailed(then=c.Unwind()):
+            return ENDINGS_FORMAT
+        case c.Effects(frames=frames, interruptions=interruptions):
+            return max(1 if interruptions is None else 3, max(map(_frame_format, frames), default=1))
+        case c.AttemptFailed(interruptions=int()):
             return 3
-        case c.Effects(frames=frames):
-            return max(map(_frame_format, frames), default=1)
         case c.AttemptFailed(detached=True) | c.AttemptFailed(waiting_steps=[_, *_]):
             return 3
         case c.AttemptFailed(suspension=suspension) if suspension:
@@ -84,7 +92,13 @@ def required_format(command: c.Command) -> int:
         case c.Ingest(message=message):
             return required_format(message)
         case c.RestartInvocation(calls=calls):
-            return 2 if any(call.flow is not None for _, call in calls) else 1
+            return max((flow_format(call.flow) for _, call in calls), default=1)
+        case c.ScheduleFired(call=c.ResolvedCall(flow=flow)) | c.RunSchedule(call=c.ResolvedCall(flow=flow)):
+            return max(2, flow_format(flow))
+        case c.ConfigureService(options=c.HandlerOptions(retry_on_max_attempts="fail")):
+            return ENDINGS_FORMAT
+        case c.RegisterDeployment(deployment=deployment) if any(map(_declares_endings, deployment.services)):
+            return ENDINGS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
             return 3
         case c.RegisterDeployment(deployment=c.Deployment(http=c.HttpEndpoint(native=True))):
@@ -92,6 +106,21 @@ def required_format(command: c.Command) -> int:
         case c.RegisterDeployment(deployment=deployment):
             return 2 if deployment.http is not None or any(service.schedules for service in deployment.services) else 1
     return COMMAND_FORMATS[type(command)]
+
+
+def flow_format(flow: Flow | None) -> int:
+    """Return the earliest format whose readers understand all of ``flow``."""
+    if flow is None:
+        return 1
+    return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else 2
+
+
+def _declares_endings(service: c.Service) -> bool:
+    owners: list[c.Service | c.Handler] = [service, *service.handlers]
+    return any(
+        owner.options.retry_on_max_attempts == "fail" or any(key in (DEADLINE, ON_FAILURE) for key, _ in owner.metadata)
+        for owner in owners
+    )
 
 
 def without_traces(command: c.Command) -> c.Command:
@@ -114,7 +143,9 @@ def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:
         return 3
     call = frame.resolved
-    has_new_field = (call is not None and (call.flow is not None or call.trace != b"")) or _sets_expiring_state(frame)
+    if call is not None and call.flow is not None:
+        return max(FRAME_FORMATS.get(frame.type, 1), flow_format(call.flow))
+    has_new_field = (call is not None and call.trace != b"") or _sets_expiring_state(frame)
     return max(FRAME_FORMATS.get(frame.type, 1), 2 if has_new_field else 1)
 
 

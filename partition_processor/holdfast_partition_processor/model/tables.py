@@ -22,6 +22,7 @@ LISTS               object                   list name                       Lis
 LIST_ITEMS          list id, segment u56     index u8 in the segment         ListItem
 LIST_READERS        list id                  position u64, invocation id     empty; see `machine.objects.lists`
 PROMISES            object                   promise name                    Promise
+PROMISE_TERMS       b""                      timer of the promise            PromiseTerm
 RUNNING             b""                      invocation id                   empty; the status is INVOKED
 LOCKS               b""                      object                          Lock
 INBOX               object                   sequence u64                    invocation id
@@ -114,6 +115,16 @@ class Promise(msgspec.Struct, frozen=True, array_like=True):
     waiting: tuple[ResponseSink, ...] = ()
 
 
+class PromiseTerm(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What holds for a promise until ``until_ms``, while its key has no run; see `machine.objects.promises`."""
+
+    workflow: str
+    key: str
+    name: str
+    until_ms: int
+    is_missed: bool  # If true, it can't be completed. Otherwise it was completed early, and is kept for a run.
+
+
 class Lock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The lock of a virtual object, with the bounds of its inbox so that the next call is found without a scan."""
 
@@ -177,6 +188,7 @@ EVENTS: Table[Event] = Table("events", Event)
 OUTPUT: Table[bytes] = Table("output", bytes, is_chunked=True)
 STATE: Table[bytes | Expiring] = Table("state", bytes | Expiring)
 PROMISES: Table[Promise] = Table("promises", Promise)
+PROMISE_TERMS: Table[PromiseTerm] = Table("promise_terms", PromiseTerm)
 RUNNING: Table[bytes] = Table("running", bytes)
 LOCKS: Table[Lock] = Table("locks", Lock)
 INBOX: Table[bytes] = Table("inbox", bytes)
@@ -221,7 +233,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS, STEP_RECORDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
-    LISTS, LIST_ITEMS, LIST_READERS,
+    LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)
@@ -347,6 +359,8 @@ class TimerKind(IntEnum):
     EXPIRE_STATE = 12  # The id is a hash of the value's key; see `state_expiry`.
     LIMIT = 9  # The id is a limit's, which may be able to grant permits again.
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
+    DEADLINE = 13  # Stops an invocation that has not ended.
+    EXPIRE_PROMISE = 14  # The id is a hash of the promise's key; see `machine.objects.promises`.
 
 
 _TIMER_KINDS = {kind.value: kind for kind in TimerKind}

@@ -703,7 +703,7 @@ class Attempt:
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         invocation, definition = self._invocation, self._definition
-        message = error_message(error, step, retry_ms, kills_on_max_attempts=definition.kills_on_max_attempts)
+        message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause")
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
         self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))

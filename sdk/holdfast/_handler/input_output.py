@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
@@ -13,6 +15,7 @@ from holdfast._values import wire
 from holdfast.errors import Cancelled, InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
 
 PATH_HEADER = "x-restate-ingress-path"
@@ -25,6 +28,8 @@ def decode_arguments(
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
     parameters = definition.resolved()[0]
     try:
+        if parameters.error_name is not None:
+            return parameters.decode_with_error(invocation.body, _reported_error(invocation))
         if not (invocation.body or journal.has_commands):
             urls = [header.value for header in invocation.raw_headers if header.key == PATH_HEADER]
             if urls and (name := parameters.in_query(urls[0])) is not None:  # It would silently get its default.
@@ -34,6 +39,19 @@ def decode_arguments(
         text = f"input of {definition.path} is not valid: {error}"
         # If commands are recorded, the input was valid before. So the code has changed, and can be fixed.
         return Outcome(error=InvalidValue(text) if journal.has_commands else TerminalError(text, code=400))
+
+
+def _reported_error(invocation: Invocation) -> TerminalError:
+    """Return the error for which a failure handler is called. Raises InvalidValue."""
+    try:
+        report = msgspec.json.decode(invocation.headers[FAILURE_HEADER], type=FailureReport)
+    except (KeyError, msgspec.DecodeError):
+        raise InvalidValue("it takes a TerminalError, so only the on_failure of another handler can call it") from None
+    error = TerminalError(report.message, code=report.code)
+    error.metadata = {**report.metadata, "failed_id": report.invocation_id, "failed_handler": report.handler}
+    if report.key is not None:
+        error.metadata["failed_key"] = report.key
+    return error
 
 
 def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outcome) -> str | BaseException | None:

@@ -109,7 +109,7 @@ class ServiceBase:
         """Register a handler. ``depth`` locates the decorating frame, whose local names may occur in type hints."""
         frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
         definition = HandlerDefinition(self.name, self.type, type, function, name, options, serdes, frame.f_locals)
-        definition.kills_on_max_attempts = {**self.options, **options}.get("on_max_attempts") == "kill"
+        definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         own = check_interceptors(options.get("interceptors", ()), definition.path)
         definition.interceptors = (*self._interceptors, *own)
         retention = options.get("stream_retention", self.options.get("stream_retention"))

@@ -5,6 +5,8 @@
     several parameters  the body is a JSON object with a member for each
 
 A parameter with a default may be omitted, and so may the whole body if all parameters have one.
+
+A parameter of type TerminalError is not part of the body. It receives the error for which ``on_failure`` is called.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import msgspec
 from holdfast._values.annotations import signature_of
 from holdfast._values.json import JSON, hints_of, hoist_definitions
 from holdfast._values.pydantic_serde import is_pydantic
-from holdfast.errors import DefinitionError, InvalidValue
+from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.resources import Needed
 from holdfast.serde import TOO_DEEP, BytesSerde, Serde, schema_text, serde_for
 
@@ -38,12 +40,17 @@ _SIMPLE = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KE
 class Parameters:
     """The parameters of one handler, without the context."""
 
-    __slots__ = ("_names", "_parameters", "_plain", "_serdes", "_single", "signature")
+    __slots__ = ("_declared", "_names", "_parameters", "_plain", "_serdes", "_single", "error_name", "signature")
 
     def __init__(
         self, signature: inspect.Signature, hints: Mapping[str, Any], single: Serde[Any] | None = None
     ) -> None:
         """``single`` replaces the serde of the only parameter."""
+        self._declared = signature
+        self.error_name = next((name for name in signature.parameters if hints.get(name) is TerminalError), None)
+        """The parameter that takes the error of a failed invocation, if there is one."""
+        if self.error_name is not None:
+            signature = inspect.Signature([p for p in signature.parameters.values() if p.name != self.error_name])
         self.signature = signature
         self._parameters = list(signature.parameters.values())
         if single is not None and len(self._parameters) != 1:
@@ -122,6 +129,15 @@ class Parameters:
                 raise InvalidValue(f"expected no body, got {len(body)} bytes")
             return [], {}
         return self._bound(self._decode_members(body))
+
+    def decode_with_error(self, body: bytes, error: TerminalError) -> tuple[list[Any], dict[str, Any]]:
+        """Like `decode`, for a handler that has an `error_name`. If that is its only parameter, the body is ignored."""
+        assert self.error_name is not None
+        args, kwargs = self.decode(body) if self._parameters else ([], {})
+        values = {**self.signature.bind(*args, **kwargs).arguments, self.error_name: error}
+        bound = inspect.BoundArguments(self._declared, OrderedDict(values))
+        bound.apply_defaults()
+        return list(bound.args), bound.kwargs
 
     def _decode_single(self, serde: Serde[Any], body: bytes) -> tuple[list[Any], dict[str, Any]]:
         parameter = self._parameters[0]

@@ -34,7 +34,7 @@ _HANDLER_TYPES: dict[HandlerType, ep.HandlerType.ValueType] = {
     HandlerType.WORKFLOW_RUN: ep.WORKFLOW_RUN,
     HandlerType.WORKFLOW_SHARED: ep.SHARED,
 }
-_ON_MAX_ATTEMPTS = {"pause": ep.PAUSE, "kill": ep.KILL}
+_ON_MAX_ATTEMPTS = {"pause": ep.PAUSE, "kill": ep.KILL, "fail": ep.FAIL}
 
 
 _STATES = {

@@ -135,7 +135,7 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
     \b
     Examples:
       holdfast services configure orders
-      holdfast services configure orders/ship retry_max_attempts=10 retry_on_max_attempts=kill
+      holdfast services configure orders/ship retry_max_attempts=10 retry_on_max_attempts=fail
       holdfast services configure orders inactivity_timeout=5m private=true
       holdfast services configure orders private=
     """

@@ -1,4 +1,4 @@
-"""The state machine's transitions of an invocation: start, suspend, retry, pause, complete, and fire its timers.
+"""The state machine's transitions of an invocation: start, suspend, retry, pause and complete.
 
 `model.invocation` has the diagram of the statuses. A ``changes`` argument holds further fields of the invocation's row,
 which are saved with the transition.
@@ -15,15 +15,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import retention, step_failures, suspension
+from holdfast_partition_processor.machine.invocation import failure_handler, retention, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
-from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
-from holdfast_partition_processor.machine.objects import locks, state_expiry
+from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     AbortAttempt,
@@ -42,7 +41,6 @@ from holdfast_partition_processor.model.command import (
     Kill,
     LeaveLimit,
     LimitTaken,
-    TimerFired,
     WithdrawAttempt,
 )
 from holdfast_partition_processor.model.flow import Flow
@@ -55,13 +53,10 @@ from holdfast_proto.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, 
 CANCELLED = Failure(409, "cancelled")
 KILLED = Failure(409, "killed")
 EXPIRED = Failure(408, "expired: the invocation did not start within its time limit")
-_EXPIRED_BEFORE_FORMAT_3 = Failure(408, "expired: it was to begin within a time, and had to wait for longer")
-"""The failure is stored, so replicas of an earlier release must find the same wording in their tables."""
 _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
 _IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})
 """Leaving one of these statuses continues an invocation. Leaving any other is a first start or a retry."""
 _INVOKED, _COMPLETED, _EXCLUSIVE = Status.INVOKED, Status.COMPLETED, HandlerType.EXCLUSIVE  # Slow to look up.
-_SLEEP, _SLEEP_COMPLETION = TimerKind.SLEEP, int(MessageType.SLEEP_COMPLETION)
 _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
@@ -112,8 +107,10 @@ def create(context: ApplyContext, command: Invoke) -> None:
     if status is Status.LIMITED:
         row = _with_permits(context, row)
         runs = row.status is Status.INVOKED
-    if command.flow is not None and command.flow.expires_ms > 0 and not runs:
-        context.set_timer(_expiry_ms(row), _expiry_timer(row))
+    if command.flow is not None:
+        set_deadline(context, row)
+        if command.flow.expires_ms > 0 and not runs:
+            context.set_timer(_expiry_ms(row), _expiry_timer(row))
     sub = command.id[8:] + command.id[:8]  # `sortable_id`
     context.storage.append_frame(sub, 0, raw, context.now_ms)
     context.storage.put_invocation(sub, row)
@@ -122,6 +119,12 @@ def create(context: ApplyContext, command: Invoke) -> None:
         context.actions.append(StartAttempt(row, raw))
     else:
         context.actions.append(StallChanged(row))
+
+
+def set_deadline(context: ApplyContext, row: Invocation) -> None:
+    """Set the timer for the deadline of a new invocation, if it has one; see `stopping`."""
+    if row.deadline_at_ms:
+        context.set_timer(row.deadline_at_ms, t.timer(TimerKind.DEADLINE, row.id))
 
 
 def _with_permits(context: ApplyContext, row: Invocation) -> Invocation:
@@ -344,6 +347,13 @@ def finish(
     ``by_end`` is true if the result comes from the handler's own End frame.
     """
     row = update.row
+    if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.
+        failure = row.stop.cause
+    if row.flow is not None:
+        if row.deadline_at_ms:
+            context.drop_timer(row.deadline_at_ms, t.timer(TimerKind.DEADLINE, row.id))
+        if failure is not None and row.flow.on_failure is not None:
+            failure_handler.call(context, row, row.flow.on_failure, failure)
     is_exclusive = row.target.type is _EXCLUSIVE
     if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:
         locks.interrupt(context, update.object)
@@ -432,12 +442,6 @@ def _expiry_ms(row: Invocation) -> int:
     return t.clamp_time(row.expiry_ms)
 
 
-def _expires_now(row: Invocation, incarnation_bits: int) -> bool:
-    """Return whether an expiry timer ends the invocation. For an attempt under way, the invoker decides."""
-    is_waiting = not row.has_started or (row.may_expire and row.status not in (Status.INVOKED, Status.COMPLETED))
-    return is_waiting and row.incarnation & 0xFFFFFFFF == incarnation_bits
-
-
 def _expiry_timer(row: Invocation) -> bytes:
     return t.timer(TimerKind.EXPIRY, row.id, row.incarnation & 0xFFFFFFFF)
 
@@ -454,74 +458,3 @@ def drop_sleeps(context: ApplyContext, update: InvocationUpdate) -> None:
             sleep = pb.SleepCommandMessage.FromString(frame.raw[HEADER_BYTES:])
             context.drop_timer(sleep.wake_up_time, t.timer(TimerKind.SLEEP, update.id, sleep.result_completion_id))
     update.sleeps = 0
-
-
-# ------------------------------------------------------------ timers
-
-
-_PURGE = bytes((TimerKind.PURGE,))
-_NO_EXTRA = bytes(4)
-
-
-def _purge(context: ApplyContext, timer: bytes, due_ms: int) -> None:
-    """Handle a PURGE timer. These are frequent, so the invocation's row validates it and TIMERS is not read."""
-    update = load(context, timer[1:-4])
-    context.storage.delete(t.TIMERS, b"", t.timer_key(due_ms, timer))
-    if update is None or update.row.status is not Status.COMPLETED:
-        return
-    retention_ms = retention.retention_ms(update.row)
-    if (
-        retention_ms > 0
-        and due_ms == t.clamp_time(update.row.completed_ms + retention_ms)
-        and timer.endswith(_NO_EXTRA)
-    ):
-        retention.delete_retained(context, update, retention_ms)
-
-
-def _end_sleep(context: ApplyContext, invocation_id: bytes, completion_id: int) -> None:
-    update = load(context, invocation_id)
-    if update is not None and update.row.status is not _COMPLETED:
-        update.sleeps -= 1
-        update.complete(context, _SLEEP_COMPLETION, completion_id, completion(completion_id, None, None))
-        save_and_wake(context, update)
-
-
-def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
-    """Carry out a timer if it still applies. A timer that fires twice, or was dropped, has no row and is ignored."""
-    due_ms = t.clamp_time(command.due_ms)
-    if command.timer.startswith(_PURGE):
-        _purge(context, command.timer, due_ms)
-        return
-    key = t.timer_key(due_ms, command.timer)
-    if context.storage.get(t.TIMERS, b"", key) is None:
-        return
-    kind, invocation_id, extra = t.parts_of_timer(command.timer)
-    if kind is _SLEEP:
-        context.storage.delete(t.TIMERS, b"", key)
-        _end_sleep(context, invocation_id, extra)
-        return
-    if kind is TimerKind.SCHEDULE:
-        return  # A schedule's timer fires as `ScheduleFired`.
-    context.storage.delete(t.TIMERS, b"", key)
-    if kind is TimerKind.EXPIRE_STATE:
-        state_expiry.remove_expired(context, command.due_ms, command.timer)
-        return
-    if kind is TimerKind.LIMIT:
-        permits.on_timer(context, invocation_id)
-        return
-    update = load(context, invocation_id)
-    if update is None:
-        return
-    match kind, update.row.status:
-        case TimerKind.START, Status.SCHEDULED:
-            admit(context, update)
-        case TimerKind.RETRY, Status.BACKING_OFF if update.row.attempt == extra:
-            start_attempt(context, update)
-        case TimerKind.EXPIRY, _ if _expires_now(update.row, extra):
-            finish(context, update, None, EXPIRED if context.format >= 3 else _EXPIRED_BEFORE_FORMAT_3)
-        case TimerKind.PURGE_JOURNAL, Status.COMPLETED:
-            retention.purge_journal(context, update)
-        case TimerKind.PURGE_STREAM, Status.COMPLETED:
-            retention.purge_stream(context, update)
-        case TimerKind.PURGE_OBJECT, Status.COMPLETED:
-            retention.purge_object(context, update)

@@ -103,6 +103,18 @@ def callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
             yield callee
 
 
+def pending_callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
+    """Yield the ids of the callees whose results the caller has asked for and not received."""
+    group = t.sortable_id(caller)
+    for _, frame in storage.scan(t.JOURNAL, group):
+        if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
+            call = pb.CallCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+            if storage.get(t.COMPLETED_COMMANDS, group, completion_key(call.result_completion_id)) is None:
+                callee = callee_of(storage, caller, call.invocation_id_notification_idx)
+                if callee is not None:
+                    yield callee
+
+
 def _callee_in(frame: bytes) -> bytes | None:
     """Return the callee's id if the journal frame is a callee notification, or else None."""
     if HEADER.unpack_from(frame)[0] != MessageType.CALL_INVOCATION_ID_COMPLETION:

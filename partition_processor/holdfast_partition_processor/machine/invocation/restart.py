@@ -79,6 +79,7 @@ def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
         return
     new = _copy(context, old, command)
     context.actions.append(StallChanged(new.row))  # Report the new invocation to the leader.
+    lifecycle.set_deadline(context, new.row)
     lifecycle.admit(context, new)
     context.reply(command.request, Outcome.DONE)
 

@@ -23,13 +23,12 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, step_records
-from holdfast_partition_processor.machine.objects import lists
+from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Failure, HandlerType
+from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 
-WORKFLOW_PURGED = Failure(410, "the workflow was purged before this promise was completed")
 _WORKFLOW_RUN, _PURGE = HandlerType.WORKFLOW_RUN, TimerKind.PURGE  # Enum members are slow to read.
 
 
@@ -111,18 +110,14 @@ def purge_stream(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def purge_object(context: ApplyContext, update: InvocationUpdate) -> None:
     """Delete a workflow's state and promises, when its completion retention ends."""
-    _delete_object(context, update.object)
+    _delete_object(context, update)
     _save(context, update, object_purged=True)
 
 
-def _delete_object(context: ApplyContext, group: bytes) -> None:
-    """Delete an object's state and promises. Handlers that wait for a promise fail, rather than wait for ever."""
-    context.storage.delete_group(t.STATE, group)
-    lists.clear_all(context.storage, group)
-    for _, promise in list(context.storage.scan(t.PROMISES, group)):
-        for sink in promise.waiting:
-            context.respond(sink, None, WORKFLOW_PURGED)
-    context.storage.delete_group(t.PROMISES, group)
+def _delete_object(context: ApplyContext, update: InvocationUpdate) -> None:
+    context.storage.delete_group(t.STATE, update.object)
+    lists.clear_all(context.storage, update.object)
+    promises.delete_all(context, update)
 
 
 def purge(context: ApplyContext, update: InvocationUpdate) -> None:
@@ -154,7 +149,7 @@ def remove(context: ApplyContext, update: InvocationUpdate) -> None:
     if update.stream is not None and not update.stream.purged:
         context.storage.delete_group(t.STREAMS, update.sub)
     if is_workflow(update.row) and not update.row.object_purged:
-        _delete_object(context, update.object)
+        _delete_object(context, update)
 
 
 def _delete_journal(context: ApplyContext, update: InvocationUpdate) -> None:

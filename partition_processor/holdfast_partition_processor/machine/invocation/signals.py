@@ -23,7 +23,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
-_CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void()).SerializeToString()
+_CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())
 
 
 def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
@@ -89,9 +89,14 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         context.reply(command.request, Outcome.DONE)
         return
     context.reply(command.request, Outcome.APPENDED)
+    request_cancel(context, update, _CANCEL)
+
+
+def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:
+    """Append a cancel signal to the journal of an invocation that has started, and wake the handler to see it."""
     if update.row.status is Status.INVOKED and update.row.pause_requested:
         context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))
-    update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, _CANCEL)
+    update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, signal.SerializeToString())
     if update.row.status in (Status.BACKING_OFF, Status.PAUSED):
         lifecycle.retry_now(context, update)
     else:

@@ -23,7 +23,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
 from holdfast_partition_processor.machine.limits import step_permits
-from holdfast_partition_processor.machine.objects import lists
+from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
@@ -58,8 +58,6 @@ LOCAL_CALLS_MAX = 16
 spread over all partitions, since a handler that makes many may want them to run in parallel.
 """
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
-PROMISE_COMPLETED = Failure(409, "the promise was already completed")
-_PENDING = Promise()
 _CALLEE_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION)
 
 
@@ -105,7 +103,7 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, frame: Store
 
 
 def sleep(context: ApplyContext, update: InvocationUpdate, message: pb.SleepCommandMessage) -> None:
-    """Set a durable timer that completes the sleep; see `lifecycle.apply_timer_fired`."""
+    """Set a durable timer that completes the sleep; see `timers.apply_timer_fired`."""
     number, wake_up_ms = message.result_completion_id, message.wake_up_time
     if wake_up_ms <= context.now_ms:
         update.complete(context, M.SLEEP_COMPLETION, number, completion(number, None, None))
@@ -170,41 +168,31 @@ def _trim_list(context: ApplyContext, update: InvocationUpdate, message: pb.Trim
 # ------------------------------------------------------------ promises of a workflow key: each is completed once
 
 
-def _promise(context: ApplyContext, update: InvocationUpdate, name: str) -> tuple[Promise, bool]:
-    """Return the promise's row, and whether it is completed."""
-    promise = context.storage.get(t.PROMISES, update.object, name.encode()) or _PENDING
-    return promise, promise.value is not None or promise.failure is not None
-
-
 def _get_promise(context: ApplyContext, update: InvocationUpdate, message: pb.GetPromiseCommandMessage) -> None:
-    promise, is_completed = _promise(context, update, message.key)
-    if is_completed:
+    promise = promises.read(context, update, message.key)
+    if promises.is_completed(promise):
         _complete(context, update, M.GET_PROMISE, message, promise.value, promise.failure)
     else:
-        waiting = Promise(waiting=(*promise.waiting, _sink(update, M.GET_PROMISE, message)))
-        context.storage.put(t.PROMISES, update.object, message.key.encode(), waiting)
+        promises.subscribe(context, update, message.key, promise, _sink(update, M.GET_PROMISE, message))
 
 
 def _peek_promise(context: ApplyContext, update: InvocationUpdate, message: pb.PeekPromiseCommandMessage) -> None:
-    promise, _ = _promise(context, update, message.key)
+    promise = promises.read(context, update, message.key)
     _complete(context, update, M.PEEK_PROMISE, message, promise.value, promise.failure)
 
 
-def _complete_promise(
-    context: ApplyContext, update: InvocationUpdate, message: pb.CompletePromiseCommandMessage
+def complete_promise(
+    context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: pb.CompletePromiseCommandMessage
 ) -> None:
-    promise, is_completed = _promise(context, update, message.key)
-    if is_completed:
-        _complete(context, update, M.COMPLETE_PROMISE, message, failure=PROMISE_COMPLETED)
-        return
+    """Append a CompletePromise command to the journal, and carry it out."""
+    update.append_command(context, frame.type, frame.body)
     if message.WhichOneof("completion") == "completion_failure":
-        completed = Promise(failure=failure_of(message.completion_failure))
+        result = Promise(failure=failure_of(message.completion_failure))
     else:
-        completed = Promise(value=message.completion_value.content)
-    context.storage.put(t.PROMISES, update.object, message.key.encode(), completed)
-    for sink in promise.waiting:
-        context.respond(sink, completed.value, completed.failure)
-    _complete(context, update, M.COMPLETE_PROMISE, message)
+        result = Promise(value=message.completion_value.content)
+    retention_ms = None if frame.resolved is None else frame.resolved.completion_retention_ms
+    refusal = promises.complete(context, update, message.key, result, retention_ms)
+    _complete(context, update, M.COMPLETE_PROMISE, message, failure=refusal)
 
 
 # ------------------------------------------------------------ calls: the caller receives the callee's id immediately
@@ -333,7 +321,6 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.READ_LIST: list_reads.read,
     M.GET_PROMISE: _get_promise,
     M.PEEK_PROMISE: _peek_promise,
-    M.COMPLETE_PROMISE: _complete_promise,
     M.SLEEP: sleep,
     M.SEND_SIGNAL: _send_signal,
     M.ATTACH_INVOCATION: attach,
@@ -342,4 +329,4 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
 }
-"""The effect of each command other than the calls, once it is appended. None if it is only recorded for replay."""
+"""The effect of each command that needs no lookup by the leader, once it is appended. None if it is only recorded."""

@@ -15,10 +15,23 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import attributes, checkpoint, lifecycle, step_failures, suspension
+from holdfast_partition_processor.machine.invocation import (
+    attributes,
+    checkpoint,
+    lifecycle,
+    step_failures,
+    stopping,
+    suspension,
+)
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import log_lines, step_records, streams
-from holdfast_partition_processor.machine.journal.commands import CALLS, COMMAND_EFFECTS, apply_call, apply_proposal
+from holdfast_partition_processor.machine.journal.commands import (
+    CALLS,
+    COMMAND_EFFECTS,
+    apply_call,
+    apply_proposal,
+    complete_promise,
+)
 from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.machine.limits import step_permits
@@ -42,7 +55,7 @@ REFUSED_RETRY_MS_MAX = 60_000
 rejects nearly all invalid frames first.
 """
 
-_AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.COMPLETED}
+_AFTER = {c.Retry: Status.BACKING_OFF, c.Pause: Status.PAUSED, c.GiveUp: Status.COMPLETED, c.Unwind: Status.INVOKED}
 
 
 def apply_effects(context: ApplyContext, command: c.Effects) -> None:
@@ -134,6 +147,7 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     **dict.fromkeys(CALLS, apply_call),
     MessageType.PROPOSE_RUN_COMPLETION: apply_proposal,
     MessageType.STEP_LIMIT: _step_limit,
+    MessageType.COMPLETE_PROMISE: complete_promise,
     MessageType.SET_ATTRIBUTES: _attributes,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
         context, update, report
@@ -194,6 +208,10 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     then = _AFTER[type(command.then)]
     if update.row.pause_requested and then is Status.BACKING_OFF:
         then = Status.PAUSED
+    if stopping.is_hopeless(update, command):
+        update.record(context, Status.COMPLETED, command.failure)
+        stopping.abandon(context, update, last)
+        return
     update.record(context, then, command.failure)
     match command.then:
         case c.Retry(at_ms=at_ms):
@@ -203,6 +221,8 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
             lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():
             lifecycle.pause(context, update, last)
-        case c.GiveUp():
+        case c.GiveUp() if update.row.stop is None:
             update.row = replace(update.row, last_failure=last)
             lifecycle.finish(context, update, None, command.failure)
+        case c.Unwind() | c.GiveUp():
+            stopping.unwind(context, update, last)

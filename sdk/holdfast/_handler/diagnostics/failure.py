@@ -135,12 +135,12 @@ def _with_public_names(error: BaseException, text: str) -> str:
 
 
 def error_message(
-    error: BaseException, step: Step | None = None, retry_ms: int | None = None, *, kills_on_max_attempts: bool = False
+    error: BaseException, step: Step | None = None, retry_ms: int | None = None, *, pauses: bool = True
 ) -> pb.ErrorMessage:
     """Build the Error message that ends an attempt.
 
-    ``step`` is the failed step, if the handler itself did not fail. ``retry_ms`` overrides the node's back-off. With
-    ``kills_on_max_attempts``, a programming error fails the invocation instead of pausing it.
+    ``step`` is the failed step, if the handler itself did not fail. ``retry_ms`` overrides the node's back-off.
+    ``pauses`` is whether a programming error pauses the invocation, rather than failing it.
     """
     if isinstance(error, JournalMismatch):
         return pb.ErrorMessage(
@@ -162,7 +162,7 @@ def error_message(
         if error.pause:
             message.behavior = pb.PAUSE
     elif is_programming_error(error):
-        message.behavior = pb.FAIL if kills_on_max_attempts else pb.PAUSE
+        message.behavior = pb.PAUSE if pauses else pb.FAIL
     if step is not None:
         if step.retry is not None and step.retry.ends and not message.behavior:
             message.behavior = pb.KEEP_TRYING

@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError, Message
 
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import DEADLINE_HEADER
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
@@ -81,7 +82,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
         now.ClearField(field)
     for call in (before, now):
         if isinstance(call, pb.CallCommandMessage | pb.OneWayCallCommandMessage):
-            kept = [header for header in call.headers if header.key not in _TRACING]
+            kept = [header for header in call.headers if header.key not in (*_TRACING, DEADLINE_HEADER)]
             del call.headers[:]
             call.headers.extend(kept)
     return before == now or _same_json_value(before, now) or _same_failure(before, now)

@@ -1,0 +1,93 @@
+"""Stops an invocation whose deadline has passed, or whose attempts are used up under ``on_max_attempts="fail"``.
+
+::
+
+    deadline ───────────┬── no app has seen it ─────────────────────────────────────▶ COMPLETED with the cause
+                        ▼                                                                 ▲
+    attempts used up ──▶ cancel signal with the cause ──▶ the handler undoes its work ────┤
+                                                    └──▶ its attempts are used up again ──┘
+
+A stop is a cancellation, so the handler cancels the calls that it awaits and runs its compensations. These have no time
+limit, because a refund that is cut off is lost. They start with fresh attempts.
+
+A handler that can't even reach the cancellation, as after a journal mismatch, is completed without its code. One that
+has begun to undo its work and then uses up its attempts follows its policy, so by default it waits for an operator.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import lifecycle, signals
+from holdfast_partition_processor.machine.invocation.queries import pending_callees
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model.command import AttemptFailed, Cancel, Failure, Pause, Retry
+from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY
+from holdfast_proto.framing import SIGNAL_CANCEL
+from holdfast_proto.quantity import format_duration
+
+
+def deadline_failure(row: Invocation) -> Failure:
+    """Return the failure of an invocation whose deadline has passed."""
+    assert row.flow is not None
+    duration = format_duration(row.flow.deadline_ms)
+    message = f"deadline exceeded: {row.target.service}/{row.target.handler} did not end within {duration}"
+    return Failure(DEADLINE_CODE, message, ((DEADLINE_KEY, duration),))
+
+
+def reach_deadline(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Handle the timer of a deadline."""
+    row = update.row
+    cause = deadline_failure(row)
+    if row.status is not Status.INVOKED and not row.has_reached_app:
+        lifecycle.report_to_trace(context, update, cause)
+        lifecycle.finish(context, update, None, cause)
+    elif row.stop is None:
+        _stop(context, update, cause)
+
+
+def unwind(context: ApplyContext, update: InvocationUpdate, last: LastFailure) -> None:
+    """Start another attempt, in which the failure of the last one is raised, unless an earlier stop is raised in it."""
+    update.save(context, Status.BACKING_OFF, last_failure=last, next_retry_ms=context.now_ms, detached_until_ms=0)
+    if update.row.stop is None:
+        _stop(context, update, replace(last.failure, metadata=()))  # Callers don't get the stack trace.
+    else:
+        lifecycle.retry_now(context, update)
+
+
+def is_hopeless(update: InvocationUpdate, failed: AttemptFailed) -> bool:
+    """Return whether a failed attempt ends an invocation that was stopped."""
+    row, stop = update.row, update.row.stop
+    if stop is None:
+        return False
+    if not failed.reached and not row.has_reached_app:
+        return True  # It has done nothing, so it need not wait for its app.
+    if row.attempt == stop.attempt:
+        return False  # This attempt may not have seen the cancellation, so another one follows at once.
+    if isinstance(failed.then, Pause):
+        return update.commands == stop.commands
+    return not isinstance(failed.then, Retry)
+
+
+def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) -> None:
+    """Complete a stopped invocation whose handler can't go on, and cancel the calls that it still awaits."""
+    assert update.row.stop is not None
+    cause = update.row.stop.cause
+    if last.failure.message != cause.message and update.row.has_reached_app:
+        cause = replace(cause, message=f"{cause.message}; and its handler could not finish: {last.failure.message}")
+    for callee in pending_callees(context.storage, update.id):
+        context.send(Cancel(callee))
+    update.row = replace(update.row, last_failure=last)
+    lifecycle.finish(context, update, None, cause)
+
+
+def _stop(context: ApplyContext, update: InvocationUpdate, cause: Failure) -> None:
+    update.row = replace(update.row, stop=Stop(cause, update.commands, update.row.attempt))
+    if update.row.status is not Status.INVOKED:
+        update.save(context, update.row.status, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())
+    metadata = [pb.FailureMetadata(key=key, value=value) for key, value in cause.metadata]
+    failure = pb.Failure(code=cause.code & 0xFFFFFFFF, message=cause.message, metadata=metadata)
+    signals.request_cancel(context, update, pb.Notification(signal_id=SIGNAL_CANCEL, failure=failure))

@@ -1,0 +1,125 @@
+"""The durable promises of workflow keys, and what becomes of one that is completed while its key has no run.
+
+A run's promises are deleted when its retention ends. A key without a run is either before its next run or after its
+last one, and a late approval of the last must not approve the next. So such a promise has a *term*:
+
+========================================  ===========================================================================
+the last run ended while waiting for it   It is *missed*: completing it fails, until a run starts or the term ends.
+otherwise                                 Its result is kept as long as a run's would be. If no run starts by then, it
+                                          is deleted, and the leader reports that.
+========================================  ===========================================================================
+
+Terms are only read while a key has no run, so starting one costs nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import PromiseDropped
+from holdfast_partition_processor.model.command import Failure, HandlerType, ResponseSink
+from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.release import PROMISE_TERMS_FORMAT
+from holdfast_partition_processor.model.tables import Promise, PromiseTerm, TimerKind
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+
+ALREADY_COMPLETED = Failure(409, "the promise was already completed")
+MISSED = Failure(410, "too late: the run that waited for this promise has ended, and its key has no new run")
+WORKFLOW_PURGED = Failure(410, "the workflow was purged before this promise was completed")
+MISSED_MS = 30 * 86_400_000
+"""The term of a missed promise. It costs two small rows, so it can't be endless."""
+EARLY_MS_MIN = 10_000
+"""The shortest term of a promise that is completed early, so that this works for a workflow without retention."""
+_PENDING = Promise()
+
+
+def read(context: ApplyContext, update: InvocationUpdate, name: str) -> Promise:
+    """Return a promise of the invocation's workflow key."""
+    return context.storage.get(t.PROMISES, update.object, name.encode()) or _PENDING
+
+
+def is_completed(promise: Promise) -> bool:
+    return promise.value is not None or promise.failure is not None
+
+
+def subscribe(context: ApplyContext, update: InvocationUpdate, name: str, pending: Promise, sink: ResponseSink) -> None:
+    """Send the result of a pending promise to ``sink`` when it is completed."""
+    context.storage.put(t.PROMISES, update.object, name.encode(), Promise(waiting=(*pending.waiting, sink)))
+
+
+def complete(
+    context: ApplyContext, update: InvocationUpdate, name: str, result: Promise, retention_ms: int | None
+) -> Failure | None:
+    """Complete a promise, or return why that is refused.
+
+    ``retention_ms`` is that of the workflow's runs; None if a leader of an earlier release did not look it up.
+    """
+    promise, target = read(context, update, name), update.row.target
+    if is_completed(promise):
+        return ALREADY_COMPLETED
+    workflow, key = target.service, target.key or ""
+    has_terms = context.format >= PROMISE_TERMS_FORMAT and retention_ms is not None
+    if has_terms and target.type is not HandlerType.WORKFLOW_RUN and not _has_run(context, workflow, key):
+        term = context.storage.get(t.PROMISE_TERMS, b"", _timer_of(workflow, key, name))
+        if term is not None and term.is_missed:
+            return MISSED
+        until_ms = t.clamp_time(context.now_ms + max(retention_ms or 0, EARLY_MS_MIN))
+        _set_term(context, PromiseTerm(workflow, key, name, until_ms, is_missed=False))
+    context.storage.put(t.PROMISES, update.object, name.encode(), result)
+    for sink in promise.waiting:
+        context.respond(sink, result.value, result.failure)
+    return None
+
+
+def delete_all(context: ApplyContext, run: InvocationUpdate) -> None:
+    """Delete the promises of a run that has ended. Handlers that wait for one fail, rather than wait for ever."""
+    workflow, key = run.row.target.service, run.row.target.key or ""
+    for sub, promise in list(context.storage.scan(t.PROMISES, run.object)):
+        for sink in promise.waiting:
+            context.respond(sink, None, WORKFLOW_PURGED)
+        if context.format < PROMISE_TERMS_FORMAT:
+            continue
+        if any(sink.caller == run.id for sink in promise.waiting):
+            until_ms = t.clamp_time(context.now_ms + MISSED_MS)
+            _set_term(context, PromiseTerm(workflow, key, sub.decode(), until_ms, is_missed=True))
+        else:
+            _drop_term(context, _timer_of(workflow, key, sub.decode()))
+    context.storage.delete_group(t.PROMISES, run.object)
+
+
+def end_term(context: ApplyContext, timer: bytes) -> None:
+    """Handle the timer of a term: delete a promise that was completed early, unless a run has started since."""
+    term = context.storage.get(t.PROMISE_TERMS, b"", timer)
+    assert term is not None, "a term and its timer are deleted together"
+    context.storage.delete(t.PROMISE_TERMS, b"", timer)
+    if not term.is_missed and not _has_run(context, term.workflow, term.key):
+        context.storage.delete(t.PROMISES, t.object_group(term.workflow, term.key), term.name.encode())
+        context.actions.append(PromiseDropped(term.workflow, term.key, term.name))
+
+
+def _has_run(context: ApplyContext, workflow: str, key: str) -> bool:
+    """Return whether the key has a run that will delete its promises: one that is delayed, active or retained."""
+    run = context.storage.get_invocation(t.sortable_id(workflow_id(workflow, key)))
+    return run is not None and not run.object_purged
+
+
+def _set_term(context: ApplyContext, term: PromiseTerm) -> None:
+    timer = _timer_of(term.workflow, term.key, term.name)
+    _drop_term(context, timer)
+    context.storage.put(t.PROMISE_TERMS, b"", timer, term)
+    context.set_timer(term.until_ms, timer)
+
+
+def _drop_term(context: ApplyContext, timer: bytes) -> None:
+    term = context.storage.get(t.PROMISE_TERMS, b"", timer)
+    if term is not None:
+        context.drop_timer(term.until_ms, timer)
+        context.storage.delete(t.PROMISE_TERMS, b"", timer)
+
+
+def _timer_of(workflow: str, key: str, name: str) -> bytes:
+    digest = hashlib.blake2b(workflow_id(workflow, key) + name.encode(), digest_size=INVOCATION_ID_BYTES)
+    return t.timer(TimerKind.EXPIRE_PROMISE, digest.digest())

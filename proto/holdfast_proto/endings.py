@@ -1,0 +1,48 @@
+"""The metadata and headers with which SDKs and nodes agree on deadlines and failure handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+DEADLINE, ON_FAILURE, EXPIRES = "holdfast.deadline", "holdfast.on_failure", "holdfast.expires"
+"""Metadata keys of services and handlers. Their values are a duration, ``service/handler``, and a duration."""
+DEADLINE_HEADER, EXPIRES_HEADER = "x-holdfast-deadline", "x-holdfast-expires"
+FAILURE_HEADER = "x-holdfast-failure"
+"""The header of a failure handler's input that holds a `FailureReport`, as JSON."""
+DEADLINE_CODE = 408
+DEADLINE_KEY = "deadline"
+"""The metadata key that tells the failure of a passed deadline from others with its code. It holds the duration."""
+
+_GUARD = "needs a newer node;"
+
+
+class FailureReport(msgspec.Struct, frozen=True):
+    """The error with which an invocation has ended, and that invocation's id, ``service/handler`` and key."""
+
+    code: int
+    message: str
+    metadata: dict[str, str]
+    invocation_id: str
+    handler: str
+    key: str | None
+
+
+def guarded(values: Mapping[str, str], expiry_key: str) -> dict[str, str]:
+    """Return metadata or headers in a form that nodes without deadlines and failure handlers refuse.
+
+    They would ignore a key that they don't know, but they do check the expiry. So that gets a prefix, which they quote
+    in their error, and which later nodes remove with `unguarded`.
+    """
+    return {**values, expiry_key: _GUARD + values.get(expiry_key, "")}
+
+
+def unguarded(values: Mapping[str, str], expiry_key: str) -> Mapping[str, str]:
+    """Undo `guarded`."""
+    if not values.get(expiry_key, "").startswith(_GUARD):
+        return values
+    plain = dict(values)
+    if expiry := plain.pop(expiry_key).removeprefix(_GUARD):
+        plain[expiry_key] = expiry
+    return plain

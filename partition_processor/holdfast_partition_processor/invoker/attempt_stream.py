@@ -205,7 +205,6 @@ class RequestResponse(OverHttp):
         grant = super().grant_permit
         grants = b"".join(grant(step) for step, is_granted in self._permits.items() if is_granted)
         starts = b"".join(self._start_answers.values())
-        self.wire.is_repeatable = not starts
         self.wire.send(opening + grants + starts)
         self.wire.connect()
 

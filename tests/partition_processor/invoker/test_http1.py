@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import pytest
 
+from holdfast_partition_processor.endpoints.http import http1
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.model.command import HttpEndpoint
@@ -30,6 +32,9 @@ class Transport(asyncio.Transport):
 
     def abort(self):
         pass
+
+    def is_closing(self):
+        return False
 
     def pause_reading(self):
         self.reading = False
@@ -95,3 +100,64 @@ async def test_responses_of_any_size_share_one_connection(bench, attempt_memory_
             await bench.until(lambda row=row: any(each.frames[-1].type == M.END for each in effects(bench, row.id)))
         assert len(server.connections) == 1
         await bench.http.close()
+
+
+class Outcome(Receiver):
+    """Its future gets None when the response ends, or the error with which it was lost."""
+
+    def __init__(self):
+        self.future = asyncio.get_running_loop().create_future()
+
+    def on_head(self, head, ended):
+        pass
+
+    def on_data(self, data, ended):
+        if ended:
+            self.future.set_result(None)
+
+    def on_lost(self, error):
+        self.future.set_result(error)
+
+
+def post(link):
+    outcome = Outcome()
+    link.request(b"POST", b"/", [], outcome, b"pay", True)
+    return outcome.future
+
+
+@pytest.fixture
+async def reused():
+    """A connection that has carried one request, its transport, and the server's socket."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        transport, link = await asyncio.get_running_loop().create_connection(
+            lambda: Http1Link("app", WINDOW_BYTES, lambda _: None), *listener.getsockname()
+        )
+        with listener.accept()[0] as server:
+            first = post(link)
+            assert server.recv(1_000).endswith(b"pay")
+            server.sendall(response(b"1"))
+            assert await first is None
+            yield link, transport, server
+        link.close("the test is over")
+
+
+async def test_a_request_whose_reused_connection_drops_is_not_offered_for_resending(reused):
+    link, _, server = reused
+    second = post(link)
+    assert server.recv(1_000).endswith(b"pay")
+    server.close()
+    assert not (await second).unprocessed
+
+
+async def test_no_request_is_written_to_an_idle_connection_that_the_server_has_just_closed(reused, monkeypatch):
+    monkeypatch.setattr(http1, "CHECKED_AFTER_IDLE_SECONDS", 0)
+    link, _, server = reused
+    server.shutdown(socket.SHUT_WR)
+    assert (await post(link)).unprocessed
+    assert await asyncio.to_thread(server.recv, 1_000) == b""
+
+
+async def test_a_silent_connection_is_probed_before_a_nat_gateway_drops_it(reused):
+    plain = reused[1].get_extra_info("socket")
+    assert plain.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    assert plain.getsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE) < 350

@@ -675,7 +675,7 @@ async def test_over_tls_the_endpoint_chooses_the_version_of_http(bench: Bench, o
     listener.close()
 
 
-async def test_requests_that_a_server_drops_after_its_goaway_are_repeated(bench: Bench) -> None:
+async def test_requests_that_a_server_drops_after_its_goaway_fail_and_are_not_resent(bench: Bench) -> None:
     """hypercorn sends no responses after its GOAWAY, and closes the connection when it receives more data."""
 
     async def forgets(request: Request) -> None:
@@ -691,6 +691,17 @@ async def test_requests_that_a_server_drops_after_its_goaway_are_repeated(bench:
     for row in rows:
         bench.start(row, INPUT)
     for row in rows:
-        (command,) = await bench.commands(row.id)
-        assert isinstance(command, Effects), command
-    assert len(bench.server.connections) == 2
+        failed = await bench.failure(row.id)
+        assert (failed.reached, failed.then) == (True, Retry(NOW_MS))
+    assert len(bench.server.requests) == 10
+
+
+async def test_a_request_that_the_server_keeps_refusing_uses_no_attempt(bench: Bench, monkeypatch: Any) -> None:
+    async def refuses(request: Request) -> None:
+        request.stream.reset(ErrorCode.REFUSED_STREAM)
+
+    monkeypatch.setattr(http_stream, "REOPENED_PAUSE_SECONDS", 0)
+    bench.server.scripts["greet"] = refuses
+    row = bench.row()
+    bench.start(row, INPUT)
+    assert not (await bench.failure(row.id)).reached

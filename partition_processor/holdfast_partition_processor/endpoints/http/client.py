@@ -321,7 +321,7 @@ class HttpFailed(Exception):
 
 
 class Unreachable(HttpFailed):
-    """No connection could be made, so the request was not sent."""
+    """The request certainly was not processed: no connection could be made, or the server refused each one."""
 
 
 class FetchedResponse(msgspec.Struct, frozen=True):
@@ -339,6 +339,7 @@ class _ResponseCollector(Receiver):
     ) -> None:
         self._origin = origin
         self._tries_left = REOPENED_MAX
+        self._may_repeat = method == b"GET"  # It runs no handler, and may cross the closing of an HTTP/1.1 connection.
         self._request = (method, path, fields)
         self._body = body
         self._parts: list[bytes] = []
@@ -378,12 +379,17 @@ class _ResponseCollector(Receiver):
         self._done()
 
     def on_lost(self, error: StreamLost) -> None:
-        if error.unprocessed and self._head is None and self._tries_left:
+        if self._may_repeat and self._half_duplex and self._head is None and not self.response.done():
+            self._may_repeat, self.exchange = False, None
+            self._origin.connect(self)
+        elif not error.unprocessed or self._head is not None:
+            self._fail(HttpFailed(str(error), error.code))
+        elif self._tries_left and not self.response.done():
             self._tries_left -= 1
             self.exchange = None
             self._origin.connect(self)
         else:
-            self._fail(HttpFailed(str(error), error.code))
+            self._fail(Unreachable(str(error), error.code))
 
     def _done(self) -> None:
         assert self._head is not None, "a body has a head"

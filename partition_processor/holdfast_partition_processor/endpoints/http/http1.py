@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
+import time
 from collections.abc import Callable
 from typing import cast
 
@@ -13,6 +15,11 @@ from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.http2.headers import Fields
 
 HEADER_BYTES_MAX = 64 * 1024
+CHECKED_AFTER_IDLE_SECONDS = 0.5
+"""Servers close idle connections without warning, so one that was idle for this long is checked before it is reused."""
+_TCP_KEEPALIVE = {"TCP_KEEPIDLE": 60, "TCP_KEEPALIVE": 60, "TCP_KEEPINTVL": 20, "TCP_KEEPCNT": 6}
+"""A request is silent while its steps run, and NAT gateways drop a connection that is idle for a few minutes. The first
+two options are the names that Linux and macOS have for the seconds before the first probe."""
 _HOP_BY_HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
 
 
@@ -39,7 +46,7 @@ class Http1Link(asyncio.Protocol):
         self._unconsumed = 0
         self._lost = False
         self._reusable = True  # False once the server has announced that it closes the connection
-        self._response_started = False  # True once any byte of the response has arrived
+        self._idle_since: float | None = None  # When the last response ended
         self.requests = 0
 
     # ------------------------------------------------------------ for its user
@@ -69,9 +76,25 @@ class Http1Link(asyncio.Protocol):
             lines.append(b"content-length: %d" % len(body))
         self._exchange = exchange = _Exchange(self, receiver)
         self.requests += 1
-        self._response_started = False
-        self._transport.write(b"\r\n".join(lines) + b"\r\n\r\n" + body)
+        if self._is_closing(self._transport):
+            asyncio.get_running_loop().call_soon(self._end, StreamLost("it closed the connection", unprocessed=True))
+            self._transport.abort()
+        else:
+            self._transport.write(b"\r\n".join(lines) + b"\r\n\r\n" + body)
         return exchange
+
+    def _is_closing(self, transport: asyncio.Transport) -> bool:
+        """Return whether the server has closed the connection, although the event loop has not reported that yet.
+
+        Once a request is written, nobody can tell whether it has arrived, and its attempt fails with the connection.
+        """
+        if transport.is_closing():
+            return True
+        if self._idle_since is None or time.monotonic() - self._idle_since < CHECKED_AFTER_IDLE_SECONDS:
+            return False
+        poll = select.poll()
+        poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
+        return bool(poll.poll(0))
 
     def close(self, message: str) -> None:
         self._end(StreamLost(message))
@@ -99,12 +122,15 @@ class Http1Link(asyncio.Protocol):
         plain = transport.get_extra_info("socket")
         if plain is not None:
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in _TCP_KEEPALIVE.items():
+                if hasattr(socket, name):
+                    plain.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def data_received(self, data: bytes) -> None:
         if self._exchange is None:
             self.close("it sent a response without a request")
             return
-        self._response_started = True
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
@@ -113,10 +139,7 @@ class Http1Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._until_close and exc is None:
             self._complete()
-        # Servers close connections that were idle without warning, and a request may cross that on its way.
-        crossed = self.requests > 1 and not self._response_started
-        message = f"the connection was lost: {exc}" if exc else "it closed the connection"
-        self._end(StreamLost(message, unprocessed=crossed))
+        self._end(StreamLost(f"the connection was lost: {exc}" if exc else "it closed the connection"))
         self._transport = None
 
     def _end(self, error: StreamLost) -> None:
@@ -166,7 +189,7 @@ class Http1Link(asyncio.Protocol):
         self._until_close = False
         if exchange is None:
             return
-        exchange.closed = True
+        exchange.closed, self._idle_since = True, time.monotonic()
         self._reusable = self._parser.should_keep_alive()  # first, because the receiver may start another request
         exchange.receiver.on_data(b"", True)
         if not self._reusable:

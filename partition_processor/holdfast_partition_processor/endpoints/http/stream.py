@@ -9,8 +9,8 @@
 A request-response endpoint can't receive while it responds, so its request ends after the known entries.
 Holdfast's own SDK receives HalfClose as a frame, because notifications follow it while steps run.
 
-The request body is retained until the first frame of the response. A server that closes a connection reports or drops
-the requests that it did not process, and those are resent transparently on another connection.
+A request is resent on another connection only if it certainly was not processed: the server has said so, or nothing of
+it was written. Any other may have started steps, and only the invoker decides whether those run again.
 
 An *attempt* is one run of a handler, and the stream's *user*. A *native* endpoint is an app that uses Holdfast's SDK
 rather than one of Restate's. *Credit* is the number of bytes that flow control lets the endpoint send.
@@ -35,8 +35,6 @@ UNAVAILABLE = 503
 REFUSAL_BYTES_MAX = 2_000
 """Most bytes of an error response's body that are included in the message."""
 REFUSAL_SECONDS_MAX = 1.0
-REPLAY_BYTES_MAX = 64 * 1024
-"""Largest request body that is retained for resending after the response's headers have arrived."""
 REOPENED_PAUSE_SECONDS = 0.05
 """Delay before the second resend of a request; it grows exponentially."""
 FRAMES_AT_ONCE = 100
@@ -163,7 +161,6 @@ class HttpStream(Receiver):
         "_user",
         "awaits_memory",
         "ended",
-        "is_repeatable",
     )  # fmt: skip
 
     def __init__(self, target: Target, user: HttpUser) -> None:
@@ -174,9 +171,8 @@ class HttpStream(Receiver):
         self._path = b""
         self._fields: list[tuple[bytes, bytes]] = []
         self._sent: list[bytes] = []  # the body so far, as long as it may be sent again
-        self._answered = False  # the user has received frames, or the request can't be resent
+        self._answered = False  # the response has started
         self._reopened = 0
-        self.is_repeatable = True  # the request may be sent again although the endpoint may have processed it
         self._refusal: _Refusal | None = None
         self._parts: list[bytes] = []  # pieces of an incomplete frame
         self._missing = 0  # bytes needed to complete that frame or its header
@@ -234,7 +230,7 @@ class HttpStream(Receiver):
     def unreachable(self, message: str) -> None:
         if self._user is not None:
             self._target.dequeued(self._user)
-        self._lose(UNAVAILABLE, message)
+        self._lose(UNAVAILABLE, message, declined=bool(self._path))  # With a path, its attempt is open already.
 
     def consumed(self, size: int) -> None:
         """Return flow-control credit for ``size`` bytes of processed frames."""
@@ -302,9 +298,8 @@ class HttpStream(Receiver):
     # ------------------------------------------------------------ the response
 
     def on_head(self, head: Head, ended: bool) -> None:
-        if head.status != 200 or sum(map(len, self._sent)) > REPLAY_BYTES_MAX:
-            self._answered = True
-            self._sent.clear()
+        self._answered = True
+        self._sent.clear()
         wanted = self._fields[0][1]
         kind = head.headers.get(b"content-type", b"")
         if head.status != 200:
@@ -337,9 +332,8 @@ class HttpStream(Receiver):
             self._end()
 
     def on_lost(self, error: StreamLost) -> None:
-        left = self._link is not None and self._link.draining  # After a GOAWAY, the first request is dead.
-        may_reopen = not self._answered and self._user is not None and self._reopened < REOPENED_MAX
-        if may_reopen and (error.unprocessed or (left and self.is_repeatable)):
+        is_unprocessed = error.unprocessed and not self._answered
+        if is_unprocessed and self._user is not None and self._reopened < REOPENED_MAX:
             self._exchange = None
             pause = REOPENED_PAUSE_SECONDS * (2**self._reopened - 1)  # no delay at first, as a GOAWAY is routine
             self._reopened += 1
@@ -351,7 +345,8 @@ class HttpStream(Receiver):
             self._lose(error.status, f"{self._target.name}: {error}", error.delay_ms, declined=True)
             return
         together = self._link is not None and self._link.closed
-        self._lose(UNAVAILABLE, f"{self._target.name}: {error}", 0 if left else None, together)
+        left = self._link is not None and self._link.draining  # A GOAWAY is routine, so the retry need not wait.
+        self._lose(UNAVAILABLE, f"{self._target.name}: {error}", 0 if left else None, together, is_unprocessed)
 
     def _reopen(self) -> None:
         if self._user is not None:
@@ -443,8 +438,6 @@ class HttpStream(Receiver):
 
     def _forward(self, frames: bytes, count: int) -> None:
         assert self._user is not None, "frames are forwarded only while there is a user"
-        self._answered = True
-        self._sent.clear()
         self._unstored = count if not self._pending else self._unstored + count
         self._pending += len(frames)
         self._user.received(frames)

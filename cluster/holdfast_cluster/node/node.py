@@ -233,7 +233,7 @@ class Node:
         self.reconciler: Reconciler | None = None
         self._store_thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
         self._changed = asyncio.Event()
-        self.router.on_refreshed = self._changed.set
+        self.router.on_refreshed = self._on_leaders_changed
         self._watch: asyncio.Task[None] | None = None
 
     @classmethod
@@ -413,8 +413,7 @@ class Node:
             self._workers.relay = Relay(self._fabric.links, self.sessions)
             if self._siblings is not None:
                 self._siblings.others = self.maintenance.others
-        if not self.router.alone:
-            self.deployments.start()
+        self.deployments.start()
         self.metadata = coordinate(
             config=self.config, fabric=self._fabric, http=self.http.port, grpc=self.grpc.port, admin=self.admin.port,
             clock_ms=clock_ms, fail=self._fail, layout=self._layout,
@@ -465,6 +464,10 @@ class Node:
                 await self.grpc.set_ready(ready)
             await self._changed.wait()
 
+    def _on_leaders_changed(self) -> None:
+        self._changed.set()
+        self.deployments.load()
+
     def _has_failed(self, partition: int) -> bool:
         processor = self.processors.get(partition)
         return processor is not None and processor.failure is not None
@@ -486,6 +489,7 @@ class Node:
             stalled=self._stalled,
             timers_in_memory=self.config.tables.timers_in_memory,
             catalog=lambda: self.catalog,
+            when_catalog_loaded=self.deployments.when_loaded,
         )
 
     def _stalled(self, processor: PartitionProcessor) -> StalledInvocations:

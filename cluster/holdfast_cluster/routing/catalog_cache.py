@@ -3,6 +3,9 @@
 Partition 0 holds the authoritative catalog. A node with a replica of that partition follows the replica; any other node
 polls the leader every second. Either can lag briefly, which matters only for a service that was just registered: a
 request that does not find its service waits until this node has caught up.
+
+After a start the copy is empty, or as old as the replica's last write-back. It is *loaded* once the leader of partition
+0 has confirmed it, and until then the partitions that this node leads start no attempts and fire no timers.
 """
 
 from __future__ import annotations
@@ -18,6 +21,9 @@ from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 
 POLL_SECONDS = 1.0
+UNCONFIRMED_POLLS_MAX = 10
+"""A node with a replica of partition 0 relies on it after this many intervals without a leader, so that the loss of
+that partition does not stop the others."""
 
 CaughtUp = Callable[[], None]
 
@@ -34,6 +40,25 @@ class CatalogCache:
         self._pending: _CatalogRequest | None = None
         self._waiting: list[CaughtUp] = []  # These arrived after the pending poll was sent, so they need the next one.
         self._timer: asyncio.TimerHandle | None = None
+        self._until_loaded: list[CaughtUp] | None = []  # None once the catalog is loaded.
+        self._polls = 0
+
+    def when_loaded(self, done: CaughtUp) -> None:
+        """Call ``done`` once the catalog is loaded, or at once if it is."""
+        if self._until_loaded is None:
+            done()
+        else:
+            self._until_loaded.append(done)
+
+    def load(self) -> None:
+        """Have the catalog confirmed, if that is still needed and possible. Call it when leaders have changed."""
+        if self._until_loaded is not None and self._pending is None and self._router.is_led(CATALOG_PARTITION):
+            self._ask()
+
+    def _set_loaded(self) -> None:
+        waiting, self._until_loaded = self._until_loaded, None
+        for done in waiting or ():
+            done()
 
     def update(self, index: int, rows: CatalogRows) -> None:
         """Replace the catalog with the ``rows`` as of entry ``index`` of partition 0, unless they are older."""
@@ -51,6 +76,10 @@ class CatalogCache:
     def start(self) -> None:
         """Poll the leader of partition 0 periodically, whenever this node has no replica of it."""
         self.poll()
+        self.load()
+        self._polls += 1
+        if self._polls > UNCONFIRMED_POLLS_MAX and self._router.hosts(CATALOG_PARTITION):
+            self._set_loaded()
         self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self.start)
 
     def catch_up(self, done: CaughtUp) -> None:
@@ -72,10 +101,12 @@ class CatalogCache:
         self._pending.question = Deployments(self.index)
         self._router.ask(self._pending)
 
-    def _answered(self, answer: Answer, waiting: list[CaughtUp]) -> None:
+    def _answered(self, answer: Answer | None, waiting: list[CaughtUp]) -> None:
         self._pending = None
-        if isinstance(answer, Deployed) and answer.rows is not None:
-            self.update(answer.index, answer.registered())
+        if isinstance(answer, Deployed):
+            if answer.rows is not None:
+                self.update(answer.index, answer.registered())
+            self._set_loaded()
         for done in waiting:
             done()
         if self._waiting and self._pending is None:
@@ -85,7 +116,7 @@ class CatalogCache:
 class _CatalogRequest(Request):
     """A request for the catalog, which is retried until a leader responds."""
 
-    def __init__(self, router: Router, answered: Callable[[Answer], None]) -> None:
+    def __init__(self, router: Router, answered: Callable[[Answer | None], None]) -> None:
         super().__init__()
         self.partition = CATALOG_PARTITION
         self._router = router
@@ -95,4 +126,7 @@ class _CatalogRequest(Request):
         self._answered(answer)
 
     def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
-        self._router.resend(self)
+        if self._router.alone:
+            self._answered(None)
+        else:
+            self._router.resend(self)

@@ -104,6 +104,12 @@ class StalledInvocations:
             elif row.status is not Status.INVOKED or not row.unreached:
                 self.reconnects.drop(row.id)
 
+    def watch_endpoints(self) -> None:
+        """Pass on the unreachable invocations that were found before the catalog named their endpoints."""
+        for invocation_id in [each for stalls in self.handlers.values() for each in stalls.unreachable]:
+            if (row := self._storage.get_invocation(t.sortable_id(invocation_id))) is not None:
+                self.changed(row)
+
     def first(self, start: bytes, count: int) -> list[bytes] | None:
         """Return up to ``count`` INVOCATIONS keys of stalled invocations, from ``start`` on, or None during the first
         scan.

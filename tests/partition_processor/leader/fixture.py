@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from holdfast_log.types import Entry
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
@@ -44,7 +46,11 @@ class Fixture:
             self.invokers.append(FakeInvoker(host))
             return self.invokers[-1]
 
-        return LeaderDuties(processor, invoker=invoker, courier=lambda *_: None)
+        return LeaderDuties(processor, invoker=invoker, courier=lambda *_: None, when_catalog_loaded=self.when_loaded)
+
+    def when_loaded(self, done: Callable[[], None]) -> None:
+        """Report that the catalog is loaded."""
+        done()
 
     async def commit(self) -> None:
         await loop_iterations()

@@ -21,6 +21,7 @@ DEPLOYMENT_METADATA = "holdfast-deployment"
 WORKER_METADATA = "holdfast-worker"
 NODE_METADATA = "holdfast-node"
 RELAY_METADATA = "holdfast-relay"
+RELAYED_METADATA = "holdfast-relayed"
 
 JOURNAL_SHAPE_METADATA = "holdfast.journal_shape"
 """Metadata of a service. Deployments that declare the same value can replay each other's journals of that service, so
@@ -29,6 +30,8 @@ an invocation whose own deployment can't be reached moves to the latest one.
 
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""
+RELAY_HEARTBEAT_SECONDS = 1.0
+"""A node that relays a session sends the worker an empty message at this interval."""
 RECONNECT_SECONDS_MAX = 3.0
 """The longest pause of a worker between two tries to reach a node."""
 

@@ -7,6 +7,8 @@ A session's call names the node that it is for, and the routes to that node are 
 3. Any address that works, with the request to relay the session to the node.
 4. The node's own address again, with the full timeout.
 
+A relayed session depends on two nodes, so the worker keeps trying the other routes, and drains it when one works.
+
 A *worker* is an app that connects to the nodes instead of listening for them. A *session* is one long gRPC call over
 which a node starts *attempts*, single runs of handlers. *Seeds* are the addresses that the worker was given.
 """
@@ -18,7 +20,7 @@ import contextlib
 import os
 import secrets
 import socket
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from itertools import cycle, islice
 from typing import NamedTuple
 from urllib.parse import quote
@@ -50,6 +52,10 @@ LOST_TICKS = 20
 """How many heartbeat intervals a node may be silent before its hello, and after it. Pings can't detect that, because a
 gRPC proxy answers them itself.
 """
+RELAY_LOST_TICKS = 2
+"""The same for a relayed session. Nobody replaces a leader whose relay has failed, so the worker must not wait long."""
+DIRECT_PAUSE_SECONDS_MAX = 20.0
+"""The longest pause between two tries to replace a relayed session with a direct one."""
 ACKNOWLEDGE_SECONDS_MAX = 2.0
 """How long a draining worker still accepts attempts from a node that has not acknowledged the drain."""
 ACKNOWLEDGE_POLL_SECONDS = 0.005
@@ -59,6 +65,16 @@ class _Route(NamedTuple):
     target: str
     may_relay: bool = False
     connect_seconds_max: float = CONNECT_SECONDS_MAX
+
+
+class _Link(NamedTuple):
+    """A session whose node has sent its hello."""
+
+    target: str
+    session: Session
+    is_relayed: bool
+    running: asyncio.Task[CallFailed]
+    """Returns the call's status when the session has ended."""
 
 
 class Connector(SessionHost):
@@ -77,6 +93,7 @@ class Connector(SessionHost):
         self._membership = Membership(dialer, version, self._manifest, environment.codec, self._connect)
         self._membership.on_nodes = self._follow_nodes
         self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
+        self._calls: set[asyncio.Task[CallFailed]] = set()  # The task of each session, also of replaced ones.
         self._stopping = False
         self.following = asyncio.get_running_loop().create_task(self._follow_cluster())
         """Returns the reason if the cluster refuses this worker permanently, and is cancelled by `drain`."""
@@ -92,9 +109,10 @@ class Connector(SessionHost):
         while loop.time() < deadline and not all(each.peer_is_draining for each in self._sessions):  # noqa: ASYNC110
             await asyncio.sleep(ACKNOWLEDGE_POLL_SECONDS)
         await super().drain(seconds)
-        for holder in self._holders.values():
-            holder.cancel()
-        await asyncio.gather(self.following, *self._holders.values(), return_exceptions=True)
+        tasks = [*self._holders.values(), *self._calls]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(self.following, *tasks, return_exceptions=True)
 
     def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
         if code is not Code.OK:  # After a drain the node ends the call, when it has received the last frames.
@@ -126,10 +144,17 @@ class Connector(SessionHost):
     async def _hold_session(self, node: str) -> None:
         """Open a session with ``node`` whenever there is none, for as long as the node is a member."""
         loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
+        relay = ""  # The address through which the last session was relayed.
         while node in self._membership.nodes and not self._stopping:
             started_at = loop.time()
-            was_up, reason = await self._try_routes(node)
-            if was_up:
+            link = await self._open_first(node, self._routes(node, relay))
+            if isinstance(link, str):
+                reason = link
+            else:
+                if link.is_relayed:
+                    relay = link.target
+                    link = await self._replace_relayed(node, link)
+                reason = (await link.running).details or "the node closed it"
                 self._membership.poll_soon()
                 if loop.time() - started_at >= PROVEN_SECONDS:
                     back_off.reset()
@@ -139,39 +164,91 @@ class Connector(SessionHost):
                 has_warned = True
             await back_off.pause()
 
-    async def _try_routes(self, node: str) -> tuple[bool, str]:
-        """Run a session on the first route that works. Return whether there was one, and why it ended or failed."""
+    async def _replace_relayed(self, node: str, relayed: _Link) -> _Link:
+        """Try the direct routes until one works, and return its session. Return ``relayed`` if that ends first."""
+
+        async def open_direct() -> _Link:
+            back_off = BackOff(DIRECT_PAUSE_SECONDS_MAX)
+            while True:
+                await back_off.pause()
+                if isinstance(link := await self._open_first(node, self._direct_routes(node)), _Link):
+                    return link
+
+        opening = asyncio.get_running_loop().create_task(open_direct())
+        try:
+            await asyncio.wait((opening, relayed.running), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            opening.cancel()
+        if not opening.done():
+            return relayed
+        relayed.session.send_drain()  # Its attempts finish where they are, and then the node ends it.
+        return opening.result()
+
+    async def _open_first(self, node: str, routes: Iterable[_Route]) -> _Link | str:
+        """Open a session on the first route that works. Return the last problem if none does."""
         useless: set[str] = set()
         problem = ""
-        for route in self._routes(node):
+        for route in routes:
             if route.target in useless or self._stopping:
                 continue
             try:
-                async with self._connect(route.target, route.connect_seconds_max) as connection:
-                    return True, await self._run_call(connection, route, node)
+                return await self._open(node, route)
             except (OSError, CallFailed) as error:
                 problem = f"{route.target}: {str(error) or 'no response'}"
                 is_other_node = isinstance(error, CallFailed) and error.code is Code.ABORTED
                 was_brief = isinstance(error, TimeoutError) and route.connect_seconds_max < CONNECT_SECONDS_MAX
                 if not (is_other_node or was_brief):
                     useless.add(route.target)
-        return False, problem
+        return problem
 
-    def _routes(self, node: str) -> Iterator[_Route]:
-        nodes, seeds = self._membership.nodes, self._dialer.seeds
-        own = nodes.get(node)
-        if own:
-            yield _Route(own, connect_seconds_max=FIRST_CONNECT_SECONDS_MAX)
-        if own and list(nodes.values()).count(own) > 1:
-            seeds = [own, *seeds]  # The processes of one server share a port, and the kernel balances between them.
-        balancers = [seed for seed in seeds if seed == own or seed not in nodes.values()]
-        yield from map(_Route, islice(cycle(balancers), min(BALANCER_TRIES_PER_NODE * len(nodes), BALANCER_TRIES_MAX)))
-        yield from (_Route(seed, may_relay=True) for seed in seeds)
+    def _routes(self, node: str, last_relay: str) -> Iterator[_Route]:
+        """Yield all routes. The relay of the previous session comes after the others, since it may have failed."""
+        own = self._membership.nodes.get(node)
+        yield from self._quick_routes(node)
+        yield from (_Route(seed, may_relay=True) for seed in sorted(self._seeds_for(node), key=last_relay.__eq__))
         if own:
             yield _Route(own)
 
-    async def _run_call(self, connection: Http2Protocol, route: _Route, node: str) -> str:
-        """Run a session until it ends, and return the reason. Raises CallFailed if the node never sent its hello."""
+    def _direct_routes(self, node: str) -> Iterator[_Route]:
+        yield from self._quick_routes(node)
+        if own := self._membership.nodes.get(node):
+            yield _Route(own)
+
+    def _quick_routes(self, node: str) -> Iterator[_Route]:
+        nodes = self._membership.nodes
+        if own := nodes.get(node):
+            yield _Route(own, connect_seconds_max=FIRST_CONNECT_SECONDS_MAX)
+        balancers = [seed for seed in self._seeds_for(node) if seed == own or seed not in nodes.values()]
+        yield from map(_Route, islice(cycle(balancers), min(BALANCER_TRIES_PER_NODE * len(nodes), BALANCER_TRIES_MAX)))
+
+    def _seeds_for(self, node: str) -> list[str]:
+        nodes, seeds = self._membership.nodes, self._dialer.seeds
+        own = nodes.get(node)
+        if own and list(nodes.values()).count(own) > 1:
+            return [own, *seeds]  # The processes of one server share a port, and the kernel balances between them.
+        return seeds
+
+    async def _open(self, node: str, route: _Route) -> _Link:
+        """Return a session once the node has sent its hello. Raises OSError or CallFailed."""
+        loop = asyncio.get_running_loop()
+        greeted: asyncio.Future[tuple[Session, GrpcCall]] = loop.create_future()
+        running = loop.create_task(self._run_call(node, route, greeted))
+        self._calls.add(running)
+        running.add_done_callback(self._calls.discard)
+        try:
+            await asyncio.wait((greeted, running), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            running.cancel()
+            raise
+        if not greeted.done():
+            raise running.result()
+        session, call = greeted.result()
+        return _Link(route.target, session, _is_relayed(call), running)
+
+    async def _run_call(
+        self, node: str, route: _Route, greeted: asyncio.Future[tuple[Session, GrpcCall]]
+    ) -> CallFailed:
+        """Run a session until it ends, and return its status. Raises OSError if no connection can be made."""
         named = {
             workers.DEPLOYMENT_METADATA: self._membership.deployment_id,
             workers.WORKER_METADATA: self._name,
@@ -179,16 +256,28 @@ class Connector(SessionHost):
             workers.RELAY_METADATA: str(int(route.may_relay)),
         }
         metadata = [*self._dialer.metadata(), *((name.encode(), value.encode()) for name, value in named.items())]
-        call = start_call(connection, SERVICE + "Session", route.target, self._dialer.has_tls, metadata)
-        ended: asyncio.Future[CallFailed] = asyncio.get_running_loop().create_future()
-        session = self._run_session(call, lambda code, details: ended.set_result(CallFailed(code, details)))
-        session.on_drain = lambda: None  # `drain` polls for the acknowledgement.
-        if self._stopping:
-            session.send_drain()
-        await _exchange_heartbeats(session, call, ended)
-        if not session.ready:
-            raise ended.result()
-        return ended.result().details or "the node closed it"
+        async with self._connect(route.target, route.connect_seconds_max) as connection:
+            call = start_call(connection, SERVICE + "Session", route.target, self._dialer.has_tls, metadata)
+            ended: asyncio.Future[CallFailed] = asyncio.get_running_loop().create_future()
+            session = self._run_session(call, lambda code, details: ended.set_result(CallFailed(code, details)))
+            session.on_drain = lambda: None  # `drain` polls for the acknowledgement.
+            receive = call.on_message
+
+            def receive_hello(flush: bytes) -> None:
+                call.on_message = receive
+                receive(flush)
+                if session.ready:
+                    greeted.set_result((session, call))
+
+            call.on_message = receive_hello
+            if self._stopping:
+                session.send_drain()
+            await _exchange_heartbeats(session, call, ended)
+            return ended.result()
+
+
+def _is_relayed(call: GrpcCall) -> bool:
+    return workers.RELAYED_METADATA.encode() in call.metadata
 
 
 async def _exchange_heartbeats(session: Session, call: GrpcCall, ended: asyncio.Future[CallFailed]) -> None:
@@ -198,7 +287,8 @@ async def _exchange_heartbeats(session: Session, call: GrpcCall, ended: asyncio.
         sent_bytes, received_bytes = call.sent_bytes, call.received_bytes
         await asyncio.wait((ended,), timeout=workers.HEARTBEAT_SECONDS)
         silent_ticks = silent_ticks + 1 if call.received_bytes == received_bytes else 0
-        if silent_ticks >= (LOST_TICKS if session.ready else HELLO_TICKS):
+        ticks_max = RELAY_LOST_TICKS if _is_relayed(call) else LOST_TICKS
+        if silent_ticks >= (ticks_max if session.ready else HELLO_TICKS):
             call.protocol.abort(f"the node was silent for {silent_ticks * workers.HEARTBEAT_SECONDS:g} s")
         elif call.sent_bytes == sent_bytes and call.writable and not ended.done():
             call.send(b"")

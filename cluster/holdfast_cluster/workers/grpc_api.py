@@ -75,7 +75,11 @@ class _SessionEnd(Protocol):
 
 
 class _RelayedSession:
-    """A session with another node, through a tunnel."""
+    """A session with another node, through a tunnel.
+
+    It sends heartbeats of its own, so that the worker soon notices if this node stops: the other node is healthy, and
+    its partitions wait for the worker.
+    """
 
     def __init__(self, tunnel: Tunnel, wake: Callable[[], None]) -> None:
         self.ended: str | None = None
@@ -84,6 +88,7 @@ class _RelayedSession:
         self._messages: deque[bytes] = deque()
         self._writable = asyncio.Event()
         tunnel.on_data, tunnel.on_writable, tunnel.on_closed = self._on_data, self._writable.set, self._on_closed
+        self._heartbeat: asyncio.TimerHandle | None = None  # It starts with the first message, which is the hello.
 
     def receive(self, message: bytes) -> None:
         self._tunnel.send(message)
@@ -108,8 +113,18 @@ class _RelayedSession:
     def _on_data(self, message: bytes) -> None:
         self._messages.append(message)
         self._wake()
+        if self._heartbeat is None:
+            self._send_heartbeat()
+
+    def _send_heartbeat(self) -> None:
+        self._heartbeat = asyncio.get_running_loop().call_later(workers.RELAY_HEARTBEAT_SECONDS, self._send_heartbeat)
+        if not self._messages:
+            self._messages.append(b"")
+            self._wake()
 
     def _on_closed(self, reason: str) -> None:
+        if self._heartbeat is not None:
+            self._heartbeat.cancel()
         self.ended = reason
         self._writable.set()
         self._wake()
@@ -319,6 +334,8 @@ async def _read(session: _SessionEnd, context: Context) -> None:
 
 async def _write(session: _SessionEnd, changed: asyncio.Event, context: Context) -> None:
     async def write_all() -> None:
+        if isinstance(session, _RelayedSession):
+            await context.send_initial_metadata(((workers.RELAYED_METADATA, "1"),))
         while True:
             changed.clear()
             while (message := session.take()) is not None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+import time
 
 import pytest
 
@@ -76,6 +79,59 @@ async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_th
             is_intact = await asyncio.gather(*calls) == texts
             assert is_intact
         await soon(lambda: not listed(node, "relayed"), "the relayed sessions end with the worker")
+
+
+@pytest.fixture
+def blocked(monkeypatch):
+    """The addresses that workers can't reach."""
+    addresses = set()
+
+    async def connect_through_firewall(dialer, target, seconds_max, connect=Dialer.connect):
+        if target in addresses:
+            raise ConnectionRefusedError
+        return await connect(dialer, target, seconds_max)
+
+    monkeypatch.setattr(Dialer, "connect", connect_through_firewall)
+    return addresses
+
+
+async def test_a_relayed_session_becomes_direct_without_interrupting_its_steps(cluster, blocked):
+    node, service, begun, go = node_of(cluster, 0), labelled("rerouted", "a"), [], asyncio.Event()
+
+    async def wait(number: int) -> None:
+        begun.append(number)
+        await go.wait()
+
+    @service.handler
+    async def work(ctx: Context, number: int) -> None:
+        await ctx.run(wait, number)
+
+    blocked.update(cluster.grpc[1:])
+    async with worker(node, "rerouted", service), Client(node.address) as client:
+        assert (await has_sessions(node, "rerouted", cluster.names))["relayed_nodes"] == cluster.names[1:]
+        calls = asyncio.gather(*(client.call(work, number, idempotency_key=str(number)) for number in range(16)))
+        await until(lambda: len(begun) == 16)
+        blocked.clear()
+        await soon(lambda: not listed(node, "rerouted")[0].get("relayed_nodes"), "all sessions are direct")
+        go.set()
+        await calls
+        assert len(begun) == 16
+        await until(lambda: all("has ended: it has drained" in each.log.read_text() for each in cluster.nodes[1:]))
+
+
+@pytest.mark.long
+async def test_a_worker_leaves_a_relay_that_has_frozen(cluster, blocked):
+    node = node_of(cluster, 0)
+    blocked.add(cluster.grpc[0])
+    async with worker(node, "thawed", labelled("thawed", "a"), connect=",".join(cluster.grpc[1:])):
+        await has_sessions(node, "thawed", cluster.names)
+        os.kill(cluster.nodes[1].pid, signal.SIGSTOP)
+        try:
+            frozen_at = time.monotonic()
+            await until(lambda: "thawed is up, relayed by node-3" in cluster.nodes[0].log.read_text())
+            assert time.monotonic() - frozen_at < 20
+        finally:
+            os.kill(cluster.nodes[1].pid, signal.SIGCONT)
 
 
 @pytest.mark.long

@@ -40,8 +40,7 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
                 nodes=[node.name],
                 relayed_nodes=[node.name] if session.relay else [],
             )
-            for session in pool.sessions
-            if session.mux.ready
+            for session in {each.name: each for each in pool.sessions if each.mux.ready}.values()  # Each one's newest.
         )
     return response
 

@@ -114,6 +114,8 @@ class EndpointStream:
     id = 1
     """The simulation links a stream to its predecessor directly, not by this number."""
     accepts_successor = True
+    session = None
+    """Streams are simulated one by one, without the session that carries them."""
 
     def __init__(
         self, endpoint: Endpoint, process: Process, user: StreamUser, predecessor: HandlerRun | None = None

@@ -1040,6 +1040,7 @@ class CallCommandMessage(_message.Message):
     INVOCATION_ID_NOTIFICATION_IDX_FIELD_NUMBER: _builtins.int
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1050,6 +1051,10 @@ class CallCommandMessage(_message.Message):
     invocation_id_notification_idx: _builtins.int
     result_completion_id: _builtins.int
     name: _builtins.str
+    task: _builtins.int
+    """Holdfast's addition: the concurrent task of the handler that makes the call; 0 for the main task. It is the same in
+    whatever order tasks proceed, and its top 16 bits grow with the order in which they were created.
+    """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1066,10 +1071,11 @@ class CallCommandMessage(_message.Message):
         invocation_id_notification_idx: _builtins.int = ...,
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
+        task: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -1103,6 +1109,7 @@ class OneWayCallCommandMessage(_message.Message):
     LIMIT_KEY_FIELD_NUMBER: _builtins.int
     INVOCATION_ID_NOTIFICATION_IDX_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1114,6 +1121,8 @@ class OneWayCallCommandMessage(_message.Message):
     limit_key: _builtins.str
     invocation_id_notification_idx: _builtins.int
     name: _builtins.str
+    task: _builtins.int
+    """as in CallCommandMessage"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1130,10 +1139,11 @@ class OneWayCallCommandMessage(_message.Message):
         limit_key: _builtins.str | None = ...,
         invocation_id_notification_idx: _builtins.int = ...,
         name: _builtins.str = ...,
+        task: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -313,7 +313,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def random(self) -> Random:
-        """A random number generator that produces the same sequence in each attempt."""
+        """A random number generator that produces the same sequence in each attempt. Each task has its own."""
 
     @abstractmethod
     def uuid(self) -> UUID:

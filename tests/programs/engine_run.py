@@ -45,7 +45,7 @@ READERS = 8
 LONG_AFTER = "4000d"
 """A time after which all sleeps have ended and all retentions have expired."""
 DOOM = "doomed"
-PERMANENT_TABLES = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES, t.LIMIT_RULE_BOOK, t.STEP_DECLARATIONS)
+PERMANENT_TABLES = (t.DEDUP, t.DEPLOYMENTS, t.META, t.SCHEDULES, t.LIMIT_RULE_BOOK, t.STEP_DECLARATIONS, t.RUN_COUNTS)
 TICKS_MAX = 40
 
 ticker = Service("ticker")

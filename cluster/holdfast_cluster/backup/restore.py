@@ -252,7 +252,7 @@ class _Restore:
                 group = RestoredGroup(replay.partition, index, log.time_ms, log.snapshot_id.time_ms, replay.waits_for)
                 self._result.groups.append(group)
                 self._result.running += sum(1 for _ in store.scan(t.RUNNING, b""))
-                start_new_history(store, self._partitions)
+                start_new_history(store, self._partitions, time.time_ns() // 1_000_000)
                 mark_paused(store, time.time_ns() // 1_000_000)
                 store.time_ms = max(store.time_ms, replay.time_ms)
                 await store.flush(start_index)

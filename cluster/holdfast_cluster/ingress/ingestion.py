@@ -30,7 +30,7 @@ from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.leader.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
-from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
+from holdfast_partition_processor.model.ids import record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
 
 PRODUCER_NAME_BYTES_MAX = 256
@@ -182,11 +182,10 @@ class IngestStream:
         callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
-        # A record must map to the same partition whenever it is sent, and to whichever node.
-        partition_key = sha256(self._producer + record.offset.to_bytes(8, "big")).digest()[:PARTITION_KEY_BYTES]
+        fresh = record_fresh_id(self._producer, record.offset)
         key = record.idempotency_key if record.HasField("idempotency_key") else None
         partition, invoke = self._ingress.ingested(
-            callee, of_grpc(headers.items()), content_type, record.body, partition_key, key, record.execute_at_ms
+            callee, of_grpc(headers.items()), content_type, record.body, fresh, key, record.execute_at_ms
         )
         return partition, Ingest(self._producer, record.offset + 1, invoke)
 

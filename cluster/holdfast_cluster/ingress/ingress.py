@@ -353,12 +353,12 @@ class Ingress:
         self._ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
     def ingested(
-        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, routed: bytes,
+        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, fresh: bytes,
         idempotency_key: str | None, execute_at_ms: int,
     ) -> tuple[int, Invoke]:  # fmt: skip
         """Return the partition and the command for an ingested record. Raises IngressError.
 
-        The partition follows from the target's key or the idempotency key, or else from the partition key ``routed``.
+        The partition follows from the target's key or the idempotency key, or else from the record's ``fresh`` bytes.
         Limits are ignored here: they can change, and a repeated record is recognised only by the partition that
         received it first.
         """
@@ -366,7 +366,6 @@ class Ingress:
             raise bad_request(
                 f"execute_at_ms {execute_at_ms} is more than a hundred years away; is it in milliseconds?"
             )
-        fresh = self._new_id(routed)
         command = self._command(callee, headers, content_type, body, idempotency_key, execute_at_ms, fresh)
         if command.flow is not None:
             command = replace(command, id=invocation_id_of(command.target, idempotency_key, fresh))

@@ -11,6 +11,12 @@ A source counts all its messages with one counter, and its leader ships them in 
 numbers rise, with gaps.
 
 In OUTBOX, the first part of a row's key (``group``) is the target, and the second (``sub``) the message's number.
+
+An external producer may continue after a restore where it had stopped, beyond records that the restore has lost. So the
+numbers that its first new record skips are kept as a gap, which it can fill later, again in ascending order::
+
+    applied before the restore | gap               | applied after it
+    ... 7  8  9                | 10  11  ...  19   | 20  21 ...          DEDUP[producer] = 21, gap (9, 20)
 """
 
 from __future__ import annotations
@@ -18,11 +24,14 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import BACKUP_FORMAT, shipped_key
+from holdfast_partition_processor.model.history import BACKUP_FORMAT, HISTORY_START, shipped_key
+from holdfast_partition_processor.model.release import PRODUCER_GAPS_FORMAT
 
 PARTITIONS_MAX = 1 << 16
 PRODUCER_BYTES = 16
 """Length of the hash of a producer's name. External producers number their messages as outboxes do."""
+GAPS_MAX = 32
+"""A producer's gaps are kept for this many restores and recoveries."""
 
 
 def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
@@ -34,10 +43,36 @@ def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
         source = source.to_bytes(2, "big")
     elif len(source) != PRODUCER_BYTES:
         return
-    if command.sequence <= (context.storage.get(t.DEDUP, b"", source) or 0):
+    highest = context.storage.get(t.DEDUP, b"", source) or 0
+    may_have_gaps = len(source) == PRODUCER_BYTES and context.format >= PRODUCER_GAPS_FORMAT
+    if command.sequence > highest:
+        context.storage.put(t.DEDUP, b"", source, command.sequence)
+        if may_have_gaps:
+            _record_gap(context, source, highest, command.sequence)
+    elif not (may_have_gaps and _take_from_gap(context, source, command.sequence)):
         return
-    context.storage.put(t.DEDUP, b"", source, command.sequence)
     context.queue.append(command.message)
+
+
+def _record_gap(context: ApplyContext, producer: bytes, highest: int, sequence: int) -> None:
+    """If this is the producer's first new record since a restore or a recovery, remember what it has skipped."""
+    history = context.storage.get(t.META, b"", HISTORY_START)
+    if history is None:
+        return
+    row = context.storage.get(t.PRODUCER_GAPS, b"", producer) or t.ProducerGaps(0, ())
+    if row.history_start_ms != history:
+        gaps = (*row.gaps, (highest, sequence))[-GAPS_MAX:]
+        context.storage.put(t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(history, gaps))
+
+
+def _take_from_gap(context: ApplyContext, producer: bytes, sequence: int) -> bool:
+    """Return whether the record lies in a gap. If so, the gap then starts after it."""
+    row = context.storage.get(t.PRODUCER_GAPS, b"", producer)
+    if row is None or not any(after < sequence < before for after, before in row.gaps):
+        return False
+    gaps = tuple((sequence if after < sequence < before else after, before) for after, before in row.gaps)
+    context.storage.put(t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(row.history_start_ms, gaps))
+    return True
 
 
 def apply_outbox_shipped(context: ApplyContext, command: c.OutboxShipped) -> None:

@@ -101,7 +101,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
                 schedules.append(put.spec.name)
                 commands.append(put)
         StateMachine(storage, number, len(partitions)).apply(index, c.Batch(c.FORMAT_VERSION, now_ms, tuple(commands)))
-        start_new_history(storage, len(partitions))
+        start_new_history(storage, len(partitions), now_ms)
         mark_paused(storage, now_ms)
     return Repairs(lost, forgotten, uncounted, dict(unknown_deployments), dict(unknown_services), sorted(schedules))
 

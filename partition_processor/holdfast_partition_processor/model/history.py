@@ -14,6 +14,8 @@ BACKUP_FORMAT = 3
 
 ARCHIVE_DOCUMENT = "backup/archive"
 """The document of partition 0 that holds the name of this history's backup archive."""
+HISTORY_START = b"history start"
+"""The key in META of the time at which this history began. It is absent in a cluster's first history."""
 
 
 def shipped_key(target: int) -> bytes:
@@ -26,8 +28,10 @@ def removed_key(deployment: str) -> bytes:
     return b"removed " + deployment.encode()
 
 
-def start_new_history(storage: t.Storage, partitions: int) -> None:
+def start_new_history(storage: t.Storage, partitions: int, now_ms: int) -> None:
     """Prepare one partition's tables for a new cluster, which must not continue the old cluster's archive."""
+    previous_ms = storage.get(t.META, b"", HISTORY_START) or 0
+    storage.put(t.META, b"", HISTORY_START, max(now_ms, previous_ms + 1))  # It also identifies the history.
     storage.delete(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode())
     for target in range(partitions):
         storage.delete(t.META, b"", shipped_key(target))

@@ -6,7 +6,8 @@
 
 All invocations of one key of a virtual object or workflow have the same partition key, so they are in one partition.
 The unique part is normally time-ordered. For a workflow run or a call with an idempotency key it is a hash, so a
-repeated call finds the first invocation without an index.
+repeated call finds the first invocation without an index. The ids of callees and of producers' records are derived
+too, so that they are the same after a restore.
 
 A *virtual object* is a service with state for each key; a *workflow* runs once for each key.
 """
@@ -15,12 +16,14 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
+from struct import Struct
 
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_partition_processor.model.flow import Flow
 
 PARTITION_KEY_BYTES = 8
 UUID_BYTES = 16
+_THREE_NUMBERS = Struct(">QQQ")
 _WORKFLOW_RUN = HandlerType.WORKFLOW_RUN  # Enum members are slow to read.
 
 
@@ -94,14 +97,33 @@ def schedule_id(name: str) -> bytes:
     return _hash(8, b"schedule", name) + _hash(16, b"schedule", name)
 
 
+def record_fresh_id(producer: bytes, offset: int) -> bytes:
+    """Return the 24 fresh bytes for a producer's record. ``producer`` is the hash of its name.
+
+    They are the same whenever the record is sent, so it reaches the partition that recognizes it, and keeps its id
+    after a restore. The unique part sorts by producer and offset, so that consecutive records are stored together.
+    """
+    number = offset.to_bytes(8, "big")
+    digest = hashlib.sha256(producer + number).digest()
+    return digest[:8] + producer[:2] + number[2:] + digest[8:16]
+
+
+def callee_fresh_id(caller: bytes, call_seed: int, task: int, rank: int, target: Target) -> bytes:
+    """Return the 24 fresh bytes for a call made by ``caller``; see `machine.invocation.references`.
+
+    ``rank`` grows with each call of one ``task``. The unique part sorts by the caller's time and then by rank. Calls
+    are mostly processed in that order, so their rows are read and written next to each other.
+    """
+    numbers = _THREE_NUMBERS.pack(call_seed, task, rank)
+    handler = f"{target.service}/{target.handler}".encode()
+    digest = hashlib.blake2b(b"callee" + caller + numbers + handler, digest_size=16).digest()
+    return digest[:8] + caller[8:14] + numbers[-2:] + digest[8:]
+
+
 def derived_fresh_id(caller: bytes, completion_id: int, incarnation: int = 0) -> bytes:
-    """Return the 24 fresh bytes for a call made by ``caller``, which are the same on every replica.
+    """Return what `callee_fresh_id` does, for a caller without a call seed.
 
-    ``completion_id`` numbers the call within its caller. ``incarnation`` is the log index at which the caller was
-    created, so that a caller that reuses the id of a purged one gets different callees.
-
-    The unique part sorts by the caller's time and then by the order of its calls. Calls are mostly processed in that
-    order, so their rows are read and written next to each other.
+    ``incarnation`` is the log index at which the caller was created, so the result differs after a restore.
     """
     number = completion_id.to_bytes(4, "big")
     digest = hashlib.blake2b(b"call" + caller + number + incarnation.to_bytes(8, "big"), digest_size=16).digest()

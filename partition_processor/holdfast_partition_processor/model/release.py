@@ -26,6 +26,11 @@ from holdfast_proto.endings import DEADLINE, ON_FAILURE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.workers import version_at
 
+STABLE_REFERENCES_FORMAT = 4
+"""From this format on, references depend on no log index; see `machine.invocation.references`."""
+PRODUCER_GAPS_FORMAT = 4
+"""From this format on, a producer can send the records that a restore has lost; see `machine.delivery`."""
+
 _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     1: (
         c.Invoke, c.Effects, c.AttemptFailed, c.TimerFired, c.NotifySignal, c.Cancel, c.Kill, c.Purge, c.EditState,
@@ -71,6 +76,8 @@ _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
+        case c.Invoke(is_repeated=True):
+            return STABLE_REFERENCES_FORMAT
         case c.Invoke(flow=flow, attributes=attributes):
             return 1 if flow is None and not attributes else max(2, flow_format(flow))
         case c.AttemptFailed(then=c.Unwind()):

@@ -4,15 +4,16 @@ Each row has a two-part key. ``group`` holds the rows that are read together, su
 object's state; ``sub`` names and orders the rows within a group. Tables that are scanned in order as a whole (timers,
 deployments) have only the empty group.
 
-==================  =======================  ==============================  =======================================
 table               group                    sub                             row
-==================  =======================  ==============================  =======================================
 INVOCATIONS         b""                      sortable invocation id          Invocation
 JOURNAL             sortable invocation id   index u32                       Frame (raw frame, time)
 COMPLETED_COMMANDS  sortable invocation id   completion id u32, or signal    index of its (last) notification
+                                             or task                         the number of calls that it has made
 EVENTS              sortable invocation id   slot u8 of a ring buffer        Event
 LOGS                sortable invocation id   number u32                      LoggedLines
 STEP_RECORDS        sortable invocation id   completion id u32               StepRecord
+RUN_COUNTS          b""                      18 bits of an invocation id     see `machine.invocation.references`
+PRODUCER_GAPS       b""                      hash of the producer's name     ProducerGaps
 ATTRIBUTES          attribute                sortable invocation id          empty
 OUTPUT              sortable invocation id   b""                             the result value
 STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
@@ -49,7 +50,6 @@ JOB_PARTS           b""                      job id                          Job
 JOB_ITEMS           job id                   sortable invocation id          JobItem
 AUDIT               b""                      number u64                      AuditRecord
 AUDIT_INDEX         kind                     record's id or number           empty; see `machine.audit`
-==================  =======================  ==============================  =======================================
 
 ``object`` is a length-prefixed service name followed by the key; ``attribute`` is a length-prefixed name followed by
 the value. All numbers are big-endian, so that keys sort numerically.
@@ -165,6 +165,13 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     progress_ms: int = 0  # When the progress was stored.
 
 
+class ProducerGaps(msgspec.Struct, frozen=True, array_like=True):
+    """The records of a producer that restores and recoveries may have lost; see `machine.delivery`."""
+
+    history_start_ms: int  # The latest history in which the producer has sent a new record.
+    gaps: tuple[tuple[int, int], ...]  # Ascending pairs of sequence numbers. No record between the two was applied.
+
+
 @dataclass(frozen=True)
 class Table(Generic[V]):
     """A table's name in the storage and the type of its rows."""
@@ -226,6 +233,8 @@ JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem)
 AUDIT: Table[AuditRecord] = Table("audit", AuditRecord)
 AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes)
 STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord)
+RUN_COUNTS: Table[bytes] = Table("run_counts", bytes)
+PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps)
 
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,
@@ -234,6 +243,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS, STEP_RECORDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
+    RUN_COUNTS, PRODUCER_GAPS,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)

@@ -21,6 +21,7 @@ from holdfast._handler.clock import NodeClock
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
 from holdfast._values.target import checked_handler, result_target
@@ -98,6 +99,8 @@ class Calls(msgspec.Struct, eq=False):
             invocation_id_notification_idx=id_number,
             result_completion_id=number,
         )
+        if task := current_task_path():
+            message.task = task
         journal.command(_CALL, message, depth=2)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
@@ -161,6 +164,8 @@ class Calls(msgspec.Struct, eq=False):
             headers=self._headers(headers),
             invocation_id_notification_idx=number,
         )
+        if task := current_task_path():
+            message.task = task
         journal.command(MessageType.ONE_WAY_CALL, message)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         journal.wait(number, invocation_id)

@@ -14,7 +14,6 @@ from pathlib import Path
 from holdfast_log.types import Entry, EntryKind, NotLeader
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
-from holdfast_partition_processor.machine.journal.commands import LOCAL_CALLS_MAX
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.action import InvocationCompleted, StartAttempt
 from holdfast_partition_processor.model.command import (
@@ -40,6 +39,7 @@ from tests.partition_processor.leader.fakes import FakeInvoker, FakeLog, output
 from tests.waiting import until
 
 PARTITIONS = 2
+LATE_TASK = 100 << 48
 RETENTION_MS = 600_000
 SERVICE = Target("greeter", "greet", None, HandlerType.SERVICE)
 OPTIONS = ProcessorOptions(write_back=WriteBackOptions(seconds=0.01, pending_bytes=100_000, log_tail_entries=0))
@@ -128,23 +128,22 @@ class Handlers:
         if kind == 4:
             sleep = pb.SleepCommandMessage(wake_up_time=clock_ms() + self.rng.randrange(20), result_completion_id=1)
             return self._suspend(row.id, row.attempt, StoredFrame(MessageType.SLEEP, sleep.SerializeToString()), 1)
-        # Callees with completion ids above LOCAL_CALLS_MAX may be in any partition, so some go through the outbox.
+        # The callees of a late task may be in any partition, so some go through the outbox.
         resolved = ResolvedCall(SERVICE, RETENTION_MS, RETENTION_MS)
         if kind == 5:
             send = pb.OneWayCallCommandMessage(
-                service_name="greeter", handler_name="greet", invocation_id_notification_idx=LOCAL_CALLS_MAX + 1
+                service_name="greeter", handler_name="greet", invocation_id_notification_idx=1, task=LATE_TASK
             )
             frame = StoredFrame(MessageType.ONE_WAY_CALL, send.SerializeToString(), resolved)
             return Effects(row.id, row.attempt, (frame, *output(action, self.rng.randbytes(8)).frames))
         call = pb.CallCommandMessage(
             service_name="greeter",
             handler_name="greet",
-            invocation_id_notification_idx=LOCAL_CALLS_MAX + 1,
-            result_completion_id=LOCAL_CALLS_MAX + 2,
+            invocation_id_notification_idx=1,
+            result_completion_id=2,
+            task=LATE_TASK,
         )
-        return self._suspend(
-            row.id, row.attempt, StoredFrame(MessageType.CALL, call.SerializeToString(), resolved), LOCAL_CALLS_MAX + 2
-        )
+        return self._suspend(row.id, row.attempt, StoredFrame(MessageType.CALL, call.SerializeToString(), resolved), 2)
 
     def _suspend(self, id: bytes, attempt: int, frame: StoredFrame, waits_for: int) -> Effects:
         suspension = pb.SuspensionMessage(waiting_completions=[waits_for]).SerializeToString()

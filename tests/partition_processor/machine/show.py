@@ -38,6 +38,8 @@ _HIDDEN_FIELDS = {
     "journal_bytes",
     "events",
     "completed_max",
+    "call_seed",
+    "calls",
 }
 """The fields of an invocation that are not shown, because they follow directly from the script."""
 
@@ -62,6 +64,8 @@ class Formatter:
             where = f"{key[0]} {self._key(*key)}".rstrip()
             if key not in after:
                 yield f"- {where}"
+            elif key[0] == t.RUN_COUNTS.name:
+                yield f"{'~' if key in before else '+'} {where}: {after[key][-1]}"  # The count of the newest entry.
             elif key not in before:
                 yield f"+ {where}: {self._row(after[key])}".removesuffix(": ")
             else:
@@ -125,6 +129,8 @@ class Formatter:
             case "completed_commands":
                 which = int.from_bytes(sub, "big") if len(sub) == 4 else _signal(sub)
                 return f"{self._name(t.from_sortable_id(group))} {which}"
+            case "run_counts":
+                return sub.hex()
             case "running":
                 return self._name(sub)
             case "locks":

@@ -424,7 +424,7 @@ class World:
 
     def check_drained(self) -> None:
         """Check that only the permanent tables have rows, and that leader and follower agree."""
-        stays = {t.STATE.name, t.PROMISES.name, t.DEDUP.name, t.META.name}
+        stays = {t.STATE.name, t.PROMISES.name, t.DEDUP.name, t.META.name, t.RUN_COUNTS.name}
         for partition in self.partitions:
             for table in t.ALL_TABLES:
                 if table.name not in stays:

@@ -15,13 +15,12 @@ future that a handler creates, and that another party completes by its id.
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle
+from holdfast_partition_processor.machine.invocation import lifecycle, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
@@ -61,9 +60,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     for key, at_ms in signal_ids:
         context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, at_ms)
     update.row = replace(
-        update.row,
+        references.after_checkpoint(context, update.row),
         incarnation=context.index,
-        random_seed=_seed(update.id, context.index),
         checkpoints=update.row.checkpoints + 1,
         awakeables=message.awakeables,
         commands=1,
@@ -127,9 +125,3 @@ def _recent_signal_ids(context: ApplyContext, update: InvocationUpdate) -> list[
         if context.now_ms - at_ms < SIGNAL_ID_RETENTION_MS:
             found.append((key, max(at_ms, 1 << 32)))
     return found
-
-
-def _seed(invocation_id: bytes, index: int) -> int:
-    """Return a new random seed, so that the handler does not repeat the ids and references that it generated."""
-    digest = hashlib.blake2b(invocation_id + index.to_bytes(8, "big"), digest_size=8).digest()
-    return int.from_bytes(digest, "big") or 1

@@ -15,9 +15,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import failure_handler, retention, step_failures, suspension
+from holdfast_partition_processor.machine.invocation import (
+    failure_handler,
+    references,
+    retention,
+    step_failures,
+    suspension,
+)
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
+from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.limits import permits, retained_permits
@@ -45,6 +52,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
+from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
@@ -57,6 +65,7 @@ _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
 _IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})
 """Leaving one of these statuses continues an invocation. Leaving any other is a first start or a retry."""
 _INVOKED, _COMPLETED, _EXCLUSIVE = Status.INVOKED, Status.COMPLETED, HandlerType.EXCLUSIVE  # Slow to look up.
+_WORKFLOW_RUN = HandlerType.WORKFLOW_RUN
 _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
@@ -76,6 +85,12 @@ def create(context: ApplyContext, command: Invoke) -> None:
         status = Status.LIMITED
     runs = status is _INVOKED
     raw = pack_header(_INPUT, 0, len(command.input)) + command.input
+    if context.format < STABLE_REFERENCES_FORMAT:
+        run = 0
+    elif command.idempotency_key is not None or target.type is _WORKFLOW_RUN:
+        run = references.next_run(context, command.id)
+    else:
+        run = 0 if command.is_repeated else FIRST_RUN
     row = Invocation(
         id=command.id,
         target=target,
@@ -101,7 +116,10 @@ def create(context: ApplyContext, command: Invoke) -> None:
         completed_max=0,
         flow=command.flow,
         attributes=command.attributes,
+        call_seed=run,
     )
+    if run > FIRST_RUN:
+        row = references.as_later_run(row, run)
     if command.attributes:
         add_to_index(context, row)
     if status is Status.LIMITED:

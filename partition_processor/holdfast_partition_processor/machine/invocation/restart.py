@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle
+from holdfast_partition_processor.machine.invocation import lifecycle, references
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
@@ -37,6 +37,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import Frame, Storage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType, is_notification
@@ -135,6 +136,7 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
             last_progress_ms=context.now_ms,
             deployment=command.deployment,
             incarnation=context.index,
+            call_seed=references.FIRST_RUN if context.format >= STABLE_REFERENCES_FORMAT else 0,
             completed_max=0,
             random_seed=row.random_seed or seed_of(row.id) if command.keep_through else 0,
             protocol=row.protocol if command.keep_through else 0,
@@ -220,6 +222,6 @@ def _await_result(
                 sink = c.ResponseSink(new.id, number, MessageType.CALL_COMPLETION, new.row.incarnation)
                 context.send(c.Attach(called, sink, wait=True, adopts=True))
             else:
-                call(context, new, called, command, resolved)
+                call(context, new, called, command, resolved, is_repeated=context.format >= STABLE_REFERENCES_FORMAT)
         case pb.AttachInvocationCommandMessage():
             attach(context, new, command)

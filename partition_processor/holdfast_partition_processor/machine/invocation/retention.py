@@ -20,6 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import references
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, step_records
@@ -27,6 +28,7 @@ from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 
 _WORKFLOW_RUN, _PURGE = HandlerType.WORKFLOW_RUN, TimerKind.PURGE  # Enum members are slow to read.
@@ -142,6 +144,8 @@ def delete_retained(context: ApplyContext, update: InvocationUpdate, longest_ms:
 def remove(context: ApplyContext, update: InvocationUpdate) -> None:
     """Delete all rows of an invocation except its result and timers."""
     context.storage.delete(t.INVOCATIONS, b"", update.sub)
+    if may_be_called_again(update.row) and context.format >= STABLE_REFERENCES_FORMAT:
+        references.count_run(context, update.id)
     if update.row.attributes:
         remove_from_index(context, update.row)
     if not update.row.journal_purged:

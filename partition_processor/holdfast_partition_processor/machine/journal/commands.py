@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from google.protobuf.message import Message
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import step_failures
+from holdfast_partition_processor.machine.invocation import references, step_failures
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
@@ -27,7 +27,6 @@ from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
-    FIRST_FORMAT,
     Attach,
     Cancel,
     Failure,
@@ -40,12 +39,7 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.ids import (
-    PARTITION_KEY_BYTES,
-    colocate_with_limit,
-    derived_fresh_id,
-    invocation_id_of,
-)
+from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of
 from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
@@ -53,10 +47,6 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
 
-LOCAL_CALLS_MAX = 16
-"""Calls without a key run in the caller's partition, which is cheapest, up to this completion id. Later calls are
-spread over all partitions, since a handler that makes many may want them to run in parallel.
-"""
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 _CALLEE_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION)
 
@@ -219,9 +209,7 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     resolved = _check_call(context, update, message, frame.resolved)
     update.append_command(context, frame.type, frame.body)
     number = message.invocation_id_notification_idx
-    fresh = derived_fresh_id(update.id, number, update.row.incarnation)
-    if context.format > FIRST_FORMAT and number <= LOCAL_CALLS_MAX:
-        fresh = update.id[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
+    fresh = references.next_fresh_id(context, update, resolved.target, number, message.task)
     fresh = colocate_with_limit(fresh, resolved.flow)
     callee = invocation_id_of(resolved.target, _idempotency_key(message, resolved), fresh)
     update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
@@ -229,7 +217,12 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
 
 
 def call(
-    context: ApplyContext, update: InvocationUpdate, callee: bytes, message: CallMessage, resolved: ResolvedCall
+    context: ApplyContext,
+    update: InvocationUpdate,
+    callee: bytes,
+    message: CallMessage,
+    resolved: ResolvedCall,
+    is_repeated: bool = False,
 ) -> None:
     """Send the `Invoke` for a call. ``callee`` is the id that the caller's journal has for it."""
     value, headers = message.parameter, message.headers[:]
@@ -249,6 +242,7 @@ def call(
             completion_retention_ms=resolved.completion_retention_ms,
             journal_retention_ms=resolved.journal_retention_ms,
             flow=resolved.flow,
+            is_repeated=is_repeated,
         )
     )
 

@@ -96,6 +96,7 @@ class Journal:
         "_completed",
         "_list_items",
         "_next_completion_id",
+        "_passed_patches",
         "_patches",
         "_position",
         "_recorded",
@@ -158,6 +159,7 @@ class Journal:
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
+        self._passed_patches: list[str] | None = None  # see `take_passed_patches`
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
@@ -358,6 +360,11 @@ class Journal:
                 self.command(MessageType.SLEEP, message)
         return known
 
+    def take_passed_patches(self) -> list[str]:
+        """Return the names of the patch markers that replay has passed since the last call, in order."""
+        passed, self._passed_patches = self._passed_patches, None
+        return passed or []
+
     def _pass_patches(self) -> None:
         """Consume the patch markers recorded at this position.
 
@@ -371,7 +378,11 @@ class Journal:
             name = pb.SleepCommandMessage.FromString(body).name
             if not name.startswith(PATCHED):
                 return
-            self._patches[name.removeprefix(PATCHED)] = True
+            change = name.removeprefix(PATCHED)
+            self._patches[change] = True
+            if self._passed_patches is None:
+                self._passed_patches = []
+            self._passed_patches.append(change)
             self._position += 1
             self.commands_left -= 1
             self._next_completion_id += 1

@@ -85,6 +85,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
             kept = [header for header in call.headers if header.key not in (*_TRACING, DEADLINE_HEADER)]
             del call.headers[:]
             call.headers.extend(kept)
+            call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
     return before == now or _same_json_value(before, now) or _same_failure(before, now)
 
 

@@ -18,6 +18,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from math import ceil
+from random import Random
 from threading import get_ident
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
@@ -58,6 +59,9 @@ CALLBACKS_PER_CLOCK_CHECK = 16_384
 UNWIND_AWAITS_MAX = 1_000
 """Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
 more."""
+_PATH_HASH_BITS, _PATH_RANK_MAX = 48, 0xFFFF
+_PATH_MODULUS, _PATH_MULTIPLIER = 2**48 - 59, 0x9E37_79B9_7F4B
+"""A prime, and a large factor. Changing either changes the references of work that is repeated after a restore."""
 _UNWINDING = "this attempt has ended: the handler is unwinding, and nothing more is recorded"
 INLINE_EXECUTOR: ContextVar[bool] = ContextVar("holdfast_inline_executor", default=False)
 """Whether ``run_in_executor`` calls its function at once; see `holdfast.adapters.inline_executor`."""
@@ -76,9 +80,37 @@ class DurableTask(asyncio.Task[T]):
     number = 0
     """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
     numbers of different invocations would collide, and the set remembers the hash that it has seen."""
+    path = 0
+    """Identifies the task by its creator's path and its position among that task's children; 0 for the main task.
+    Unlike `number`, it does not depend on the order in which tasks proceed. See ``task`` in `pb.CallCommandMessage`."""
+    children = 0
+    random: Random | None = None
+    """The task's generator for ``ctx.random``, from its first use on."""
 
     def __hash__(self) -> int:
         return self.number or id(self) >> 4
+
+    def next_child_path(self) -> int:
+        self.children += 1
+        rank = min((self.path >> _PATH_HASH_BITS) + self.children, _PATH_RANK_MAX)
+        return rank << _PATH_HASH_BITS | (self.path * _PATH_MULTIPLIER + self.children) % _PATH_MODULUS
+
+
+def current_durable_task() -> DurableTask[Any] | None:
+    """Return the handler's task that is running; None in a callback, a step or a ``def`` handler."""
+    loop = running_loop()
+    if type(loop) is not InvocationLoop:
+        return None
+    task = asyncio.current_task(loop)
+    return task if isinstance(task, DurableTask) else None
+
+
+def current_task_path() -> int:
+    """Return the `DurableTask.path` of the running task, or that of the main task if there is none."""
+    loop = running_loop()
+    if type(loop) is not InvocationLoop or not loop.has_created_tasks:
+        return 0
+    return getattr(asyncio.current_task(loop), "path", 0)
 
 
 class _Handle(msgspec.Struct, eq=False):
@@ -106,6 +138,7 @@ class InvocationLoop(CustomLoop):
         self.ready: deque[_Handle] = deque()
         self.last_number = 0
         """The number of the latest task or future. They are numbered in program order."""
+        self.has_created_tasks = False
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None
         self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
@@ -260,6 +293,9 @@ class InvocationLoop(CustomLoop):
             coro, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
         )
         task.number = number
+        parent = asyncio.current_task(self) or self._main
+        if isinstance(parent, DurableTask):
+            task.path, self.has_created_tasks = parent.next_child_path(), True
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         return task

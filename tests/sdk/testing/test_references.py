@@ -1,0 +1,170 @@
+"""Repeated work gets the references that it had before, and other work never does.
+
+A second engine stands for a cluster that was restored to before the work began: its log and its timing differ."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+from holdfast import Context, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext
+from holdfast.testing import Engine
+
+payments, wallets = Service("payments"), VirtualObject("wallets")
+orders = Workflow("orders", workflow_completion_retention=60, journal_retention=60)
+SERVICES = [payments, wallets, orders]
+given: dict[str, str] = {}
+delays: dict[str, float] = {}
+
+
+def give(purpose: str, reference: str) -> None:
+    given[purpose] = reference
+
+
+async def give_all(ctx: Context, purpose: str) -> None:
+    await ctx.run(give, f"id of {purpose}", ctx.id)
+    await ctx.run(give, f"uuid of {purpose}", str(ctx.uuid()))
+    await ctx.run(give, f"awakeable of {purpose}", ctx.awakeable(str).id)
+
+
+@payments.handler
+async def nothing(ctx: Context) -> None: ...
+
+
+@payments.handler
+async def charge(ctx: Context, purpose: str, depth: int = 0) -> None:
+    await give_all(ctx, f"{purpose} at depth {depth}")
+    if depth:
+        await ctx.call(charge, purpose, depth=depth - 1)
+
+
+@wallets.handler
+async def debit(ctx: ObjectContext, purpose: str) -> None:
+    await give_all(ctx, purpose)
+    await ctx.call(charge, f"charge of {purpose}")
+
+
+async def pay_item(ctx: Context, item: str, parts: tuple[str, ...] = ()) -> None:
+    await ctx.sleep(delays[item])
+    await ctx.run(give, f"uuid in the task of {item}", str(ctx.uuid()))
+    await ctx.call(charge, item)
+    ctx.send(charge, f"receipt of {item}")
+    await asyncio.gather(*(pay_item(ctx, item + part) for part in parts))
+
+
+async def pay(ctx: Context, round: int) -> None:
+    await ctx.run(give, f"own uuid {round}", str(ctx.uuid()))
+    await ctx.run(give, f"own awakeable {round}", ctx.awakeable(str).id)
+    await ctx.call(charge, f"call {round}", depth=2)
+    ctx.send(charge, f"send {round}", depth=1)
+    await ctx.call(debit["ada"], f"debit {round}")
+    await asyncio.gather(*(pay_item(ctx, f"{item}{round}", ("x", "y")) for item in "ab"))
+    await ctx.call(charge, f"last call {round}")
+    if round < 2:
+        await ctx.checkpoint(round + 1)
+
+
+@orders.main
+async def run(ctx: WorkflowContext, round: int = 0) -> None:
+    await pay(ctx, round)
+
+
+@payments.handler(idempotency_retention=60, journal_retention=60)
+async def checkout(ctx: Context, round: int = 0) -> None:
+    await pay(ctx, round)
+
+
+async def references(engine: Engine, identity: str, *, reverse: bool = False) -> dict[str, str]:
+    """Run the work, and wait until it is purged. With ``reverse``, its tasks proceed in the opposite order."""
+    items = [f"{item}{round}{part}" for round in range(3) for item in "ab" for part in ("", "x", "y")]
+    delays.update((item, 1 + position) for position, item in enumerate(items[::-1] if reverse else items))
+    given.clear()
+    if identity == "workflow key":
+        await engine.send(run["o-1"], 0)
+    else:
+        await engine.send(checkout, 0, idempotency_key="o-1")
+    await engine.advance("1h")
+    assert "id of last call 2 at depth 0" in given
+    return dict(given)
+
+
+@pytest.mark.parametrize("identity", ["workflow key", "idempotency key"])
+async def test_each_run_of_a_key_has_its_own_references_and_gets_them_again_after_a_restore(identity: str) -> None:
+    async with Engine(SERVICES, replay="never") as engine:
+        runs = [await references(engine, identity) for _ in range(2)]
+    everything = [reference for each in runs for reference in each.values()]
+    assert len(set(everything)) == len(everything)
+
+    async with Engine(SERVICES, start=datetime(2040, 1, 1, tzinfo=UTC)) as restored:
+        await restored.call(nothing)
+        assert [await references(restored, identity, reverse=True) for _ in range(2)] == runs
+
+
+async def test_a_late_answer_to_the_first_run_does_not_reach_the_second() -> None:
+    expenses = Workflow("expenses", workflow_completion_retention=1, journal_retention=1)
+    asked: list[str] = []
+
+    @expenses.main
+    async def approve(ctx: WorkflowContext) -> str:
+        answer = ctx.awakeable(str)
+        await ctx.run(lambda: asked.append(answer.id), name="ask")
+        return await answer
+
+    async with Engine([expenses]) as engine:
+        await engine.send(approve["e-1"])
+        await engine.settle()
+        await engine.resolve_awakeable(asked[0], "first")
+        await engine.advance(10)
+        second = await engine.send(approve["e-1"])
+        await engine.settle()
+        await engine.resolve_awakeable(asked[0], "late")
+        await engine.resolve_awakeable(asked[1], "second")
+        assert await second.result() == "second"
+
+
+def drawing(idle_tasks: int, drawn: list[str]) -> Service:
+    """Return a version of a service that creates ``idle_tasks`` before the tasks that draw values and call."""
+    service = Service("drawing")
+
+    @service.handler
+    async def draw(ctx: Context) -> list[str]:
+        async def one() -> str:
+            value = str(ctx.uuid())
+            await ctx.run(lambda: drawn.append(value), name="note")
+            await ctx.call(nothing)
+            return value
+
+        for _ in range(idle_tasks):
+            await asyncio.create_task(asyncio.sleep(0))
+        values = [await asyncio.create_task(one()) for _ in range(2)]
+        await ctx.sleep(10)
+        return [*values, await asyncio.create_task(one())]
+
+    return service
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 1), (1, 0)])
+async def test_a_running_invocation_keeps_its_values_when_new_code_creates_other_tasks(before: int, after: int) -> None:
+    drawn: list[str] = []
+    async with Engine([payments, drawing(before, drawn)]) as engine:
+        handle = await engine.send_by_name("drawing", "draw")
+        await engine.settle()
+        await engine.deploy([payments, drawing(after, drawn)], take_over=True)
+        await engine.advance(11)
+        assert await handle.result() == drawn
+    assert len(set(drawn)) == 3
+
+
+async def test_tasks_that_drew_under_an_earlier_release_keep_their_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    drawn: list[str] = []
+    async with Engine([payments, drawing(0, drawn)]) as engine:
+        with monkeypatch.context() as earlier:
+            earlier.setattr("holdfast._handler.context.current_durable_task", lambda: None)
+            earlier.setattr("holdfast._handler.calls.current_task_path", lambda: 0)
+            handle = await engine.send_by_name("drawing", "draw")
+            await engine.settle()
+        await engine.advance(11)
+        assert await handle.result() == drawn
+    assert len(set(drawn)) == 3

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from holdfast import Context, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext
+from holdfast import Context, ObjectContext, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
 from holdfast.testing import Engine
 
 payments, wallets = Service("payments"), VirtualObject("wallets")
@@ -168,3 +168,26 @@ async def test_tasks_that_drew_under_an_earlier_release_keep_their_values(monkey
         await engine.advance(11)
         assert await handle.result() == drawn
     assert len(set(drawn)) == 3
+
+
+async def test_a_failure_handler_gets_the_same_references_after_a_restore() -> None:
+    shop = Service("shop")
+
+    @shop.handler
+    async def refund(ctx: Context) -> None:
+        await give_all(ctx, "refund")
+
+    @shop.handler(on_failure=refund)
+    async def buy(ctx: Context) -> None:
+        raise TerminalError("sold out")
+
+    seen = []
+    for earlier_calls in (0, 1):
+        given.clear()
+        async with Engine([shop, payments]) as engine:
+            for _ in range(earlier_calls):
+                await engine.call(nothing)
+            await engine.send(buy, idempotency_key="o-1")
+            await engine.settle()
+        seen.append(dict(given))
+    assert seen[0] == seen[1] != {}

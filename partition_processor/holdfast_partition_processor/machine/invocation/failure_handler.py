@@ -15,7 +15,12 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, InvokedBy, Target
 from holdfast_partition_processor.model.flow import FailureHandler, Flow
-from holdfast_partition_processor.model.ids import colocate_with_limit, derived_fresh_id, invocation_id_of
+from holdfast_partition_processor.model.ids import (
+    callee_fresh_id,
+    colocate_with_limit,
+    derived_fresh_id,
+    invocation_id_of,
+)
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import protocol_pb2 as pb
@@ -33,8 +38,12 @@ _KEYED = frozenset({HandlerType.EXCLUSIVE, HandlerType.SHARED, HandlerType.WORKF
 
 def callee_id(row: Invocation, handler: FailureHandler) -> bytes:
     """Return the id of the call that reports the failure of ``row``."""
-    fresh = colocate_with_limit(derived_fresh_id(row.id, _COMPLETION_ID, row.incarnation), handler.flow)
-    return invocation_id_of(_target(row, handler), None, fresh)
+    target = _target(row, handler)
+    if row.call_seed:
+        fresh = callee_fresh_id(row.id, row.call_seed, task=0, rank=0, target=target)  # The ranks of calls start at 1.
+    else:
+        fresh = derived_fresh_id(row.id, _COMPLETION_ID, row.incarnation)
+    return invocation_id_of(target, None, colocate_with_limit(fresh, handler.flow))
 
 
 def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failure: Failure) -> None:

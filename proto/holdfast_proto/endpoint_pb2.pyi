@@ -593,6 +593,7 @@ class Hello(_message.Message):
     WATCHES_THREADS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     FINDS_STEPS_FIELD_NUMBER: _builtins.int
+    ISOLATES_SUSPECTS_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
     """1"""
     stream_credit_bytes: _builtins.int
@@ -614,6 +615,8 @@ class Hello(_message.Message):
     """endpoint only: it understands Open.predecessor"""
     finds_steps: _builtins.bool
     """endpoint only: it answers FindSteps"""
+    isolates_suspects: _builtins.bool
+    """endpoint only: it sends Running"""
     def __init__(
         self,
         *,
@@ -628,10 +631,11 @@ class Hello(_message.Message):
         watches_threads: _builtins.bool = ...,
         pipelines: _builtins.bool = ...,
         finds_steps: _builtins.bool = ...,
+        isolates_suspects: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "isolates_suspects", b"isolates_suspects", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -664,6 +668,8 @@ class Open(_message.Message):
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
     STEP_PROGRESS_FIELD_NUMBER: _builtins.int
     STEP_ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
+    CRASHES_FIELD_NUMBER: _builtins.int
+    CULPRITS_FIELD_NUMBER: _builtins.int
     REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     service: _builtins.str
@@ -704,6 +710,8 @@ class Open(_message.Message):
     """the node accepts StepReport; false until all nodes can store it"""
     step_attempts_max: _builtins.int
     """Set if the handler's policy is FAIL: a step without limits of its own gives up after this many executions."""
+    crashes: _builtins.int
+    """If not 0, the invocation is a suspect: this many of its attempts were lost while it may have run. See Running."""
     request_response: _builtins.bool
     """no frame can reach the endpoint after this request"""
     predecessor: _builtins.int
@@ -727,6 +735,10 @@ class Open(_message.Message):
     @_builtins.property
     def step_progress(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepProgress]:
         """the last stored progress of the steps that have no result"""
+
+    @_builtins.property
+    def culprits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the steps that were blamed for those crashes; 0 stands for the handler's own code"""
 
     def __init__(
         self,
@@ -752,12 +764,14 @@ class Open(_message.Message):
         failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
         step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
         step_attempts_max: _builtins.int = ...,
+        crashes: _builtins.int = ...,
+        culprits: _abc.Iterable[_builtins.int] | None = ...,
         request_response: _builtins.bool = ...,
         predecessor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "created_at_ms", b"created_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1083,6 +1097,66 @@ class StepStart(_message.Message):
 Global___StepStart: _TypeAlias = StepStart  # noqa: Y015
 
 @_typing.final
+class Running(_message.Message):
+    """0xFC40, endpoint to node, from Open.features 5 on: what would be to blame if the process ended now. It is sent for the
+    replay and the steps of a suspect, and for a step's last permitted execution. It is not stored.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Running._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NO: Running._State.ValueType  # 0
+        """it waits for other suspects, or has ended"""
+        SHARED: Running._State.ValueType  # 1
+        """it runs beside something that is as likely to end the process"""
+        ALONE: Running._State.ValueType  # 2
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    NO: Running.State.ValueType  # 0
+    """it waits for other suspects, or has ended"""
+    SHARED: Running.State.ValueType  # 1
+    """it runs beside something that is as likely to end the process"""
+    ALONE: Running.State.ValueType  # 2
+
+    STEP_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ASKS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LIMITS_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id; 0 for the handler's own code"""
+    state: Global___Running.State.ValueType
+    asks: _builtins.bool
+    """It begins when the node has sent this frame back, with only `step` set. In request-response mode that takes a further
+    request, in which the answer follows the journal.
+    """
+    name: _builtins.str
+    """the step's name"""
+    has_own_limits: _builtins.bool
+    """the step's own retry policy ends its retries, so the handler's does not apply"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        state: Global___Running.State.ValueType = ...,
+        asks: _builtins.bool = ...,
+        name: _builtins.str = ...,
+        has_own_limits: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks", b"asks", "has_own_limits", b"has_own_limits", "name", b"name", "state", b"state", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Running: _TypeAlias = Running  # noqa: Y015
+
+@_typing.final
 class StepProgress(_message.Message):
     """0xFC22. Endpoint to node: the value from which the step continues if it runs again. It replaces the previous one. The
     node sends the frame back with only `step` set when it is stored, except in request-response mode.
@@ -1199,7 +1273,7 @@ class StepReport(_message.Message):
     others_run: _builtins.bool
     """other steps are running, so the attempt must not end"""
     resumed: _builtins.bool
-    """set alone: this attempt has adopted steps of a lost one, which then counts as no failure"""
+    """set alone: the lost attempts count as no failures, since their steps were adopted or have ended"""
     due_ms: _builtins.int
     """When the back-off ends, on the node's clock. The node sets it in Open.failed_steps if that time has not come. The
     endpoint then must not start the step: it sends the entry back, and waits as if the step had just failed.

@@ -97,6 +97,7 @@ class Limits(msgspec.Struct, frozen=True):
     watches_threads: bool = False  # Whether an app answers WatchThreads.
     pipelines: bool = False  # Whether an app understands Open.predecessor.
     finds_steps: bool = False  # Whether an app answers FindSteps.
+    isolates_suspects: bool = False  # Whether an app sends Running.
 
 
 class StreamUser(Protocol):
@@ -361,6 +362,7 @@ class Session(Flow):
             watches_threads=own.watches_threads,
             pipelines=own.pipelines,
             finds_steps=own.finds_steps,
+            isolates_suspects=own.isolates_suspects,
         )
         self._unexpected_logged = False
 
@@ -512,6 +514,7 @@ class Session(Flow):
             hello.watches_threads,
             hello.pipelines,
             hello.finds_steps,
+            hello.isolates_suspects,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)

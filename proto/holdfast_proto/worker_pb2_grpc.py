@@ -82,6 +82,9 @@ class WorkersServicer(object):
         FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
         be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
         attempts, sends the frame back, and ends the call when no stream is left.
+
+        A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
+        which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -52,6 +52,9 @@ class WorkersStub:
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
     attempts, sends the frame back, and ends the call when no stream is left.
+
+    A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
+    which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
     """
 
 @_typing.type_check_only
@@ -75,6 +78,9 @@ class WorkersAsyncStub(WorkersStub):
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
     attempts, sends the frame back, and ends the call when no stream is left.
+
+    A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
+    which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
     """
 
 class WorkersServicer(metaclass=_abc_1.ABCMeta):
@@ -113,6 +119,9 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
         FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
         be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
         attempts, sends the frame back, and ends the call when no stream is left.
+
+        A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
+        which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
         """
 
 def add_WorkersServicer_to_server(servicer: WorkersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -66,6 +66,8 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
 
+SUSPECTS_FORMAT = 4
+"""From this format on, a crash uses up attempts only of the invocation that is blamed for it."""
 ENDINGS_FORMAT = 4
 """Introduced deadlines, failure handlers and `Unwind`."""
 PROMISE_TERMS_FORMAT = 4
@@ -80,6 +82,8 @@ def required_format(command: c.Command) -> int:
             return STABLE_REFERENCES_FORMAT
         case c.Invoke(flow=flow, attributes=attributes):
             return 1 if flow is None and not attributes else max(2, flow_format(flow))
+        case c.AttemptFailed(crash=c.Crash()):
+            return SUSPECTS_FORMAT
         case c.AttemptFailed(then=c.Unwind()):
             return ENDINGS_FORMAT
         case c.Effects(frames=frames, interruptions=interruptions):

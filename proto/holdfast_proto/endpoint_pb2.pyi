@@ -1075,22 +1075,28 @@ class StepStart(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     token: _builtins.int
     """a random number. 0 from the endpoint: the function was not called after all; there is no answer"""
     refused: _builtins.bool
     """in the answer: the step has started before, and must not run"""
+    withdrawn: _builtins.bool
+    """From Open.features 5 on: the function was not called under `token`, and will not be. The node forgets that token,
+    but no other, so this may be sent before the answer has arrived. There is no answer.
+    """
     def __init__(
         self,
         *,
         step: _builtins.int = ...,
         token: _builtins.int = ...,
         refused: _builtins.bool = ...,
+        withdrawn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "step", b"step", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "step", b"step", "token", b"token", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

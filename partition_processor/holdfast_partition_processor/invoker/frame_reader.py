@@ -79,6 +79,7 @@ class Received(msgspec.Struct, gc=False):
     size: int = 0  # Bytes that are stored.
     non_journal_bytes: int = 0  # The part of `size` that does not go into the journal.
     has_step_report: bool = False
+    withdraws_start: bool = False
     parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
     running_threads: list[int] = []  # Steps that have ended while their threads still run.
 
@@ -286,7 +287,11 @@ class FrameReader(msgspec.Struct, eq=False):
             raise refused
 
     def _read_step_start(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
-        return frame if self.stream.on_step_start(frame.message.step, frame.message.token) else None
+        message = frame.message
+        if message.withdrawn:
+            received.withdraws_start = True
+            return frame
+        return frame if self.stream.on_step_start(message.step, message.token) else None
 
     def _read_step_progress(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
         if ack := self.stream.acknowledge_progress(frame.message.step):

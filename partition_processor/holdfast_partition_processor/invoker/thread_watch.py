@@ -1,21 +1,23 @@
-"""Asks an app to report when the thread of an abandoned step has ended, so that the step's permits can be released.
+"""Requests to an app about steps that have no attempt: to cancel them, and to report when their threads have ended.
 
 A thread can't be stopped, so it keeps counting under its limits; see `machine.limits.retained_permits`.
-
-A *permit* is the right to run under such a concurrency limit. A *detached step* is one that an app still runs although
-the attempt (the run of the handler) that started it was lost.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 
+from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.framing import DETACHED_STEP_MS, MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Session, SessionStream
+
+STOP_SECONDS_MAX = DETACHED_STEP_MS / 1000
 
 
 class ThreadWatches:
@@ -49,8 +51,44 @@ class ThreadWatches:
         self._on_ended(watch.invocation_id, watch.step)
 
 
-def stop_detached_steps(invocation: Invocation, session: Session) -> None:
-    """Ask one process of an app to cancel the steps that it runs for an invocation without an attempt."""
+class DetachedStops:
+    """Tells the processes of an app to cancel the detached steps that no attempt will adopt.
+
+    A process that is not connected gets the request when it returns, for as long as it would let the steps run.
+    """
+
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+        self._loop = asyncio.get_running_loop()
+        self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
+
+    def ended(self, address: str, invocation: Invocation) -> None:
+        """Stop the invocation's steps in all processes."""
+        self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, None)
+
+    def resumed(self, address: str, invocation: Invocation, session: Session) -> None:
+        """Stop its steps in all processes but the one behind ``session``, where an attempt has just been opened."""
+
+        def stop(other: Session) -> None:
+            if self._resumed.get(invocation.id) is expiry:
+                _stop(invocation, other)
+
+        self.forget(invocation.id)
+        expiry = self._resumed[invocation.id] = self._loop.call_later(STOP_SECONDS_MAX, self.forget, invocation.id)
+        self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, session)
+
+    def forget(self, invocation_id: bytes) -> None:
+        """Withdraw the request of `resumed`. After another loss, it could reach the steps that are to be adopted."""
+        if (expiry := self._resumed.pop(invocation_id, None)) is not None:
+            expiry.cancel()
+
+    def close(self) -> None:
+        """Leave it to the next leader where the invocations continue."""
+        for invocation_id in list(self._resumed):
+            self.forget(invocation_id)
+
+
+def _stop(invocation: Invocation, session: Session) -> None:
     if session.peer.watches_threads and session.has_capacity:
         session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
 

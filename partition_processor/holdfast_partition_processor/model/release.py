@@ -70,6 +70,8 @@ SUSPECTS_FORMAT = 4
 """From this format on, a crash uses up attempts only of the invocation that is blamed for it."""
 ENDINGS_FORMAT = 4
 """Introduced deadlines, failure handlers and `Unwind`."""
+DETACHED_STEPS_FORMAT = 4
+"""Introduced `Invocation.may_have_detached_steps`, and the withdrawal of one particular token of a step's start."""
 PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
@@ -84,6 +86,8 @@ def required_format(command: c.Command) -> int:
             return 1 if flow is None and not attributes else max(2, flow_format(flow))
         case c.AttemptFailed(crash=c.Crash()):
             return SUSPECTS_FORMAT
+        case c.AttemptFailed(steps_may_run=True):
+            return DETACHED_STEPS_FORMAT
         case c.AttemptFailed(then=c.Unwind()):
             return ENDINGS_FORMAT
         case c.Effects(frames=frames, interruptions=interruptions):
@@ -146,9 +150,15 @@ def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
     return None if call is None else replace(call, trace=b"")
 
 
+def is_withdrawal(frame: c.StoredFrame) -> bool:
+    return frame.type == M.STEP_START and ep.StepStart.FromString(frame.body).withdrawn
+
+
 def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
         return 3
+    if is_withdrawal(frame):
+        return DETACHED_STEPS_FORMAT
     if frame.type == M.STEP_LIMIT and ep.StepLimit.FromString(frame.body).HasField("weight"):
         return 3
     if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:

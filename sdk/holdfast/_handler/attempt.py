@@ -66,11 +66,14 @@ from holdfast_proto.framing import (
 logger = SdkLogger()
 
 END = encode_frame(MessageType.END, b"")
+PARKED = encode_frame(MessageType.HALF_CLOSE, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
 ACK_FEATURES = 3
 """From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
 STEP_EXTENSION_FEATURES = 4
 """From this level on, a node can store a step's start, progress, weight and details."""
+WITHDRAWAL_FEATURES = 5
+"""From this level on, a node accepts `StepStart.withdrawn`."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
 _START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CONFIRM
 _EXCLUSIVE = HandlerType.EXCLUSIVE
@@ -287,6 +290,10 @@ class Attempt:
     def stop_detached_steps(self) -> None:
         self._environment.steps.detached.stop(self._invocation.id, self._invocation.created_ms)
 
+    @property
+    def created_ms(self) -> int:
+        return self._invocation.created_ms
+
     def supersede(self, session: object) -> None:
         if session is self._environment:
             return  # Within one session, the node ends an attempt itself.
@@ -487,7 +494,7 @@ class Attempt:
                 notes_of(self._invocation, stored.step).progress = value
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
-            context.new_steps = self._create_steps().adopt(detached, context.new_steps)
+            context.new_steps = self._create_steps().adopt(detached, context.new_steps, context.has_volatile_inputs)
         if recorded and self.node_retries_steps:
             context.new_steps = self._create_steps().continue_back_offs(context.new_steps, recorded)
         return bool(detached)
@@ -503,6 +510,10 @@ class Attempt:
             and self._opening.step_reports
             and self._opening.features >= STEP_EXTENSION_FEATURES
         )
+
+    @property
+    def has_withdrawals(self) -> bool:
+        return self._opening is not None and self._opening.features >= WITHDRAWAL_FEATURES
 
     def progress_sender(self) -> ProgressSender | None:
         steps, opening, environment = self._steps, self._opening, self._environment
@@ -666,7 +677,7 @@ class Attempt:
             unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
             self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
             if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
-                self._end(encode_frame(MessageType.HALF_CLOSE, b""))
+                self._end(PARKED)
 
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""
@@ -733,6 +744,8 @@ class Attempt:
             frames = self._held + frames
         if self._steps is not None and self._steps.executing:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
+            if last is not PARKED:
+                frames += self._steps.cancel_unbegun()
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
         if last is END and self._context is not None and self._definition.type is _EXCLUSIVE:

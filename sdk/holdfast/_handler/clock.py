@@ -72,6 +72,11 @@ class HandlerClock(msgspec.Struct, eq=False):
     _now_ms: int = 0
     _read_at: int = -1  # `Journal.delivered` at the last call of `now_ms`
 
+    @property
+    def was_read(self) -> bool:
+        """Whether the handler has read the real time."""
+        return self._read_at >= 0
+
     def time_ms(self) -> int:
         return self._time_ms
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -322,4 +323,111 @@ async def test_a_draining_process_cancels_a_step_that_loses_its_attempt() -> Non
         await pass_time(engine, 0)
         assert gate.stopped == 0
         await interrupt(engine, "session")
+        await until(lambda: gate.stopped == 1)
+
+
+class Mailer:
+    def __init__(self, gate: Gate, to: str) -> None:
+        self.gate, self.to, self.sent = gate, to, []
+
+    async def send(self, *_: object) -> str:
+        self.sent.append(self.to)
+        return await self.gate.waits()
+
+
+def counting_closure(ctx: Context, gate: Gate, to: str):
+    tries = 0
+
+    async def send() -> str:
+        nonlocal tries
+        tries += 1
+        return await Mailer(gate, ctx.id + to).send()
+
+    return send
+
+
+CALLABLES = {
+    "closure": counting_closure,
+    "lambda": lambda ctx, gate, to: lambda: (ctx.id, to, gate.blocks())[2],
+    "partial": lambda ctx, gate, to: partial(Mailer.send, Mailer(gate, "ada"), to),
+    "method": lambda ctx, gate, to: Mailer(gate, to).send,
+}
+
+
+def lose_frames(engine: Engine) -> None:
+    engine._driver.app._served["127.0.0.1:9080"].node.receive = lambda flush: None
+
+
+@pytest.mark.parametrize("kind", CALLABLES)
+async def test_a_callable_that_the_handler_creates_is_adopted_although_its_command_was_lost(kind) -> None:
+    service, gate = Service("worker"), Gate()
+
+    @service.handler
+    async def do(ctx: Context) -> str:
+        if not gate.started:
+            lose_frames(engine)
+        return await ctx.run(CALLABLES[kind](ctx, gate, "ada"))
+
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "node")
+        await pass_time(engine, 5)
+        gate.open.set()
+        assert (await handle.result(), gate.started) == ("done", 1)
+
+
+@pytest.mark.parametrize("kind", CALLABLES)
+async def test_such_a_callable_runs_again_if_it_holds_a_time_that_was_lost_with_it(kind) -> None:
+    service, gate = Service("worker"), Gate()
+
+    @service.handler
+    async def do(ctx: Context) -> str:
+        if not gate.started:
+            lose_frames(engine)
+        return await ctx.run(CALLABLES[kind](ctx, gate, str(ctx.now())))
+
+    async with Engine([service], replay="never") as engine:
+        await start(engine, do, gate)
+        await pass_time(engine, 1)
+        await interrupt(engine, "node")
+        await pass_time(engine, 5)
+        await until(lambda: (gate.started, gate.stopped) == (2, 1))
+
+
+@pytest.mark.parametrize("on_max_attempts", ["kill", "pause"])
+async def test_a_step_is_stopped_with_an_invocation_whose_last_attempt_it_has_outlived(on_max_attempts) -> None:
+    gate = Gate()
+    service, do = serving(gate.waits, retry=RetryPolicy(max_attempts=1), on_max_attempts=on_max_attempts)
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        if on_max_attempts == "pause":
+            submit(engine, c.Kill, handle.id)
+        await until(lambda: gate.stopped == 1)
+
+
+async def test_the_log_remembers_detached_steps_while_the_app_cannot_be_reached(monkeypatch) -> None:
+    gate = Gate()
+    service, do = serving(gate.waits)
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        monkeypatch.setattr(engine._driver.app, "open", lambda address, user: user.lost(503, "no worker"))
+        await interrupt(engine, "node")
+        await pass_time(engine, 5)
+        await interrupt(engine, "node")
+        row = row_of(engine, handle.id)
+        assert (row.may_have_detached_steps, row.unreached > 1, gate.stopped) == (True, True, 0)
+        submit(engine, c.Kill, handle.id)
+        await until(lambda: gate.stopped == 1)
+
+
+async def test_a_kill_reaches_a_step_whose_process_has_not_noticed_that_its_node_is_gone(monkeypatch) -> None:
+    gate = Gate()
+    service, do = serving(gate.waits)
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        monkeypatch.setattr(engine._driver.app, "open", lambda address, user: user.lost(503, "no worker"))
+        await interrupt(engine, "unnoticed")
+        await pass_time(engine, 1)
+        submit(engine, c.Kill, handle.id)
         await until(lambda: gate.stopped == 1)

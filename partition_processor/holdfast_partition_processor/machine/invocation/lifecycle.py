@@ -259,12 +259,19 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
 
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
     """Suspend until an awaited notification is in the journal, or start a new attempt if one already is."""
+    note_detached_steps(update, may_run=False)
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
     elif (left := suspension.remaining(context, update, waiting)) is None:
         start_attempt(context, update)
     else:
         update.save(context, Status.SUSPENDED, waiting=left)
+
+
+def note_detached_steps(update: InvocationUpdate, may_run: bool) -> None:
+    """Record, at the end of an attempt, whether a process of the app may still run steps of the invocation."""
+    if update.row.may_have_detached_steps != may_run:
+        update.row = replace(update.row, may_have_detached_steps=may_run)
 
 
 def suspend_until_retry(context: ApplyContext, update: InvocationUpdate, waiting: Waiting, retry_at_ms: int) -> None:
@@ -377,6 +384,8 @@ def finish(
         locks.interrupt(context, update.object)
     if update.stream is not row.stream:  # Items were emitted in the same command as the result.
         update.row = row = replace(row, stream=update.stream)
+    if row.may_have_detached_steps and not by_end:
+        context.actions.append(DetachedStepsKilled(row))
     context.actions.append(InvocationCompleted(row.id, value, failure))
     context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, failure is not None))
     for sink in row.sinks:
@@ -419,7 +428,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
     if update.row.status is Status.INVOKED:
         retained_permits.retain_for_kill(context, update)
         context.actions.append(AbortAttempt(update.id))
-    elif update.row.retry_count and not update.row.protocol and _may_have_detached_steps(context, update):
+    elif update.row.retry_count and not update.row.protocol and _has_unrecorded_detached_steps(context, update):
         context.actions.append(DetachedStepsKilled(update.row))
     if update.length > update.commands:  # Each call has a notification, so without any there are no callees.
         for callee in callees(context.storage, update.id):
@@ -427,8 +436,10 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
     finish(context, update, None, KILLED)
 
 
-def _may_have_detached_steps(context: ApplyContext, update: InvocationUpdate) -> bool:
-    """Return whether the app may still be running steps of the last attempt, which lost its session."""
+def _has_unrecorded_detached_steps(context: ApplyContext, update: InvocationUpdate) -> bool:
+    """Return whether steps may have outlived an attempt that failed before the log could record that fact."""
+    if update.row.may_have_detached_steps:
+        return False
     last = update.row.last_failure
     is_recent = last is not None and last.related_index < 0 and context.now_ms < last.at_ms + DETACHED_STEP_MS
     return is_recent and retained_permits.has_open_step(context, update)

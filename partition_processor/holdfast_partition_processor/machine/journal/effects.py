@@ -196,6 +196,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     update = _current(context, command)
     if update is None:
         return
+    lifecycle.note_detached_steps(update, command.steps_may_run)
     if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.
         try:
             lifecycle.suspend_until_retry(context, update, suspension.parse(command.suspension), command.then.at_ms)

@@ -8,10 +8,11 @@ A step that runs at most once asks before it starts, and `apply` decides::
     app                                   log
     StepStart(step, token) ─────────────▶ no token, or the same one: store it ─▶ the step runs
                                           another token: refuse ───────────────▶ it fails with OutcomeUnknown
+    the same, withdrawn ────────────────▶ the same token: forget it, so that the step may start later
 
 The answer is an action, so it leaves the node only when the token is durable. An app repeats a token if the answer was
 lost with its node, and otherwise chooses a new one. The step's Run command can't serve as the mark, because it is also
-stored for a step that is still queued under a limit.
+stored for a step that is still queued.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StepStartDecided
+from holdfast_partition_processor.model.release import DETACHED_STEPS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 
 _NO_RECORD = t.StepRecord()
@@ -34,6 +36,10 @@ def apply_start(context: ApplyContext, update: InvocationUpdate, message: ep.Ste
     """Record the start of a step unless it has started before, and answer. A token of 0 withdraws the start."""
     step, token = message.step, message.token
     record = _read(context, update, step)
+    if message.withdrawn and context.format >= DETACHED_STEPS_FORMAT:
+        if token and token == record.start_token:
+            _write(context, update, step, replace(record, start_token=0))
+        return
     is_refused = update.is_completed(context, step) or (token != 0 and record.start_token not in (0, token))
     if not is_refused:
         _write(context, update, step, replace(record, start_token=token))

@@ -18,6 +18,8 @@ from holdfast_proto.framing import MessageType, encode_frame
 
 _MARK = OutcomeUnknown().metadata
 """The metadata by which the failure is recognised in a journal."""
+ALLOWED = 2
+"""Stands for the token of an earlier request whose start the node has allowed. Real tokens are odd."""
 
 
 class StartRefused(Exception):
@@ -32,8 +34,16 @@ def request_frame(step: Step) -> bytes:
 
 
 def withdrawal_frame(step: Step) -> bytes:
-    """Return the frame that reports that the step's function was not called after all."""
+    """Return the frame that reports that the function was not called after all. The node must have allowed that."""
     return encode_frame(MessageType.STEP_START, ep.StepStart(step=step.completion_id).SerializeToString())
+
+
+def token_withdrawal_frame(step: Step) -> bytes:
+    """Return the same report for a step whose request may have no answer yet, or may be refused."""
+    if step.start_token == ALLOWED:
+        return withdrawal_frame(step)
+    message = ep.StepStart(step=step.completion_id, token=step.start_token, withdrawn=True)
+    return encode_frame(MessageType.STEP_START, message.SerializeToString())
 
 
 def unknown_outcome(step: Step, reason: str) -> OutcomeUnknown:

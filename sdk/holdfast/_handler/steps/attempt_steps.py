@@ -18,13 +18,14 @@ from holdfast._handler.diagnostics.failure import is_programming_error, with_adv
 from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps import at_most_once
-from holdfast._handler.steps.detached import is_same_step
+from holdfast._handler.steps.detached import AttachedAttempt
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.items import move_items
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
+from holdfast._handler.steps.sameness import is_same_step
 from holdfast._handler.steps.step import BACKING_OFF, CANCELLED, FINISHED, PROPOSED, QUEUED, RUNNING, Step
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
@@ -35,7 +36,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
 
 
-class StepOwner(ActiveAttempt, Protocol):
+class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     """The interface that `AttemptSteps` needs from its attempt."""
 
     def propose(self, frame: bytes) -> None: ...
@@ -55,6 +56,11 @@ class StepOwner(ActiveAttempt, Protocol):
         """Whether the node can store a step's start, progress, weight and details."""
         ...
 
+    @property
+    def has_withdrawals(self) -> bool:
+        """Whether the node accepts the withdrawal of one particular start token."""
+        ...
+
     def report_thread(self, step: Step) -> None:
         """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
         ...
@@ -71,10 +77,6 @@ class StepOwner(ActiveAttempt, Protocol):
         """Handle a step that has stopped without a result, after which the attempt may be able to suspend."""
         ...
 
-    def supersede(self, session: object) -> None:
-        """End the attempt and detach its steps, as another attempt has arrived over ``session``."""
-        ...
-
     @property
     def node_retries_steps(self) -> bool:
         """Whether the node accepts StepReport frames."""
@@ -89,7 +91,7 @@ class StepOwner(ActiveAttempt, Protocol):
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
-_AFTER = attrgetter("after")
+_AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
 _ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
 
 
@@ -129,7 +131,7 @@ class AttemptSteps:
         self._executor = executor
         self._invocation = invocation
         self._detached = executor.detached
-        self._detached.owners[invocation.id] = owner.supersede
+        self._detached.owners[invocation.id] = owner
         self._frame_bytes_max = frame_bytes_max
         self._value_bytes_max = min(frame_bytes_max - PROPOSAL_OVERHEAD_BYTES, executor.result_bytes_max)
         self.executing: set[Step] = set()
@@ -187,12 +189,14 @@ class AttemptSteps:
                 self._owner.send_report(report)
         return others
 
-    def adopt(self, detached: list[Step], issued: list[Step]) -> list[Step]:
+    def adopt(self, detached: list[Step], issued: list[Step], may_differ: bool) -> list[Step]:
         """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
 
-        Return the issued steps that still have to be started."""
+        Return the issued steps that still have to be started. ``may_differ`` is as in `is_same_step`."""
         unmatched = {step.completion_id: step for step in issued}
-        same = [old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new)]
+        same = [
+            old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new, may_differ)
+        ]
         for old in same:
             new = unmatched[old.completion_id]
             if old.phase is CANCELLED:
@@ -236,6 +240,8 @@ class AttemptSteps:
             steps = [step for step in steps if not (step.after and self._must_wait(step))]
         self.executing.update(steps)
         for step in steps:
+            if step.start_token:  # It was passed on by a lost attempt, and the step may have to queue again.
+                self._withdraw_start(step)
             if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
             if step.again:
@@ -281,6 +287,18 @@ class AttemptSteps:
         self._owner.send_frames([at_most_once.request_frame(step)])
         return False
 
+    def _withdraw_start(self, step: Step) -> None:
+        if self._owner.has_withdrawals:
+            self._owner.send_frames([at_most_once.token_withdrawal_frame(step)])
+
+    def cancel_unbegun(self) -> list[bytes]:
+        """Cancel the steps that have asked to start, as the attempt ends. Return the withdrawals of those not begun."""
+        asked = sorted((step for step in self.executing if step.start_token), key=_COMPLETION_ID)
+        for step in asked:
+            self._executor.cancel(step)
+        frames = [at_most_once.token_withdrawal_frame(step) for step in asked if step.start_token]
+        return frames if self._owner.has_withdrawals else []
+
     def start_decided(self, answer: ep.StepStart) -> bool:
         """Execute or fail a step that runs at most once, as the node answers. Return whether it was waiting."""
         starting = self._starting or {}
@@ -293,6 +311,7 @@ class AttemptSteps:
             step.set_start_token(0)
             step.execution.refuse_start(at_most_once.StartRefused())
         else:
+            step.set_start_token(answer.token or at_most_once.ALLOWED)
             step.execution.permit_start()
         return True
 
@@ -340,7 +359,7 @@ class AttemptSteps:
     def with_running_threads(self) -> list[Step]:
         """Return the steps whose threads would outlive the attempt if it ended now, and were not reported yet."""
         running = [step for step in self.executing if step.phase is RUNNING and step.thread_runs]
-        return sorted(running, key=lambda step: step.completion_id)
+        return sorted(running, key=_COMPLETION_ID)
 
     def forget_failures(self) -> None:
         """Pass no failure counts on to the next attempt. Call this just before `close`."""
@@ -348,7 +367,7 @@ class AttemptSteps:
 
     def close(self, detach: bool) -> None:
         """End with the attempt. Cancel all steps or, with ``detach``, only those that have not started."""
-        if self._detached.owners.get(self._invocation.id) == self._owner.supersede:
+        if self._detached.owners.get(self._invocation.id) is self._owner:
             del self._detached.owners[self._invocation.id]
         for step in self._adopted:
             step.invocation.active_attempt = None

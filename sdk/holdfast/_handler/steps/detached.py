@@ -39,6 +39,17 @@ class _Executor(Protocol):
     def cancel(self, step: Step) -> None: ...
 
 
+class AttachedAttempt(Protocol):
+    @property
+    def created_ms(self) -> int:
+        """When its invocation was accepted."""
+        ...
+
+    def supersede(self, session: object) -> None:
+        """End the attempt and detach its steps, unless it came over ``session``, whose node now leads."""
+        ...
+
+
 @dataclass(slots=True)
 class _Entry:
     invocation: Invocation
@@ -53,9 +64,9 @@ class DetachedSteps:
         self._executor = executor
         self._entries: dict[str, _Entry] = {}  # by invocation id
         self._is_closed = False
-        self.owners: dict[str, Callable[[object], None]] = {}
-        """By invocation id, the function that ends the attempt which runs its steps here and detaches them. The next
-        attempt may arrive before this process notices that the previous node is gone."""
+        self.owners: dict[str, AttachedAttempt] = {}
+        """By invocation id, the attempt that runs its steps here. The next attempt may arrive before this process
+        notices that the previous node is gone."""
 
     def keep(self, invocation: Invocation, steps: list[Step]) -> None:
         """Take over steps whose attempt is ending."""
@@ -79,9 +90,9 @@ class DetachedSteps:
         """Remove and return the steps that earlier attempts of ``invocation`` have left in this process.
 
         ``session`` identifies the session of the calling attempt."""
-        detach = self.owners.get(invocation.id)
-        if detach is not None:
-            detach(session)
+        owner = self.owners.get(invocation.id)
+        if owner is not None:
+            owner.supersede(session)
         entry = self._entries.get(invocation.id)
         if entry is None:
             return []
@@ -102,6 +113,15 @@ class DetachedSteps:
             entry.timer.cancel()
             for step in entry.steps:
                 self._executor.cancel(step)
+
+    def give_up(self, invocation_id: str, created_ms: int, session: object) -> None:
+        """Cancel the steps of an invocation that has ended or runs elsewhere, as the node behind ``session`` says.
+
+        They may still belong to an attempt from a node that this process does not yet know to be gone."""
+        owner = self.owners.get(invocation_id)
+        if owner is not None and owner.created_ms == created_ms:
+            owner.supersede(session)
+        self.stop(invocation_id, created_ms)
 
     def stop_all(self) -> None:
         for invocation_id in list(self._entries):
@@ -131,18 +151,3 @@ class DetachedSteps:
         entry.timer = self._executor.call_later(RESULT_KEPT_MS - DETACHED_STEP_MS, partial(self.stop, invocation_id))
         if not entry.steps:
             self.stop(invocation_id)
-
-
-def is_same_step(detached: Step, issued: Step) -> bool:
-    """Return whether a step that the handler has issued is the detached step with the same completion id.
-
-    Replay has checked a recorded step. If the step's command was lost, then so may be a state read or a race that came
-    before it, and the handler may have decided differently this time."""
-    if detached.name != issued.name:
-        return False
-    if issued.again:
-        return True
-    try:
-        return (detached.function, detached.args, detached.kwargs) == (issued.function, issued.args, issued.kwargs)
-    except Exception:  # noqa: BLE001 - arguments that can't be compared, such as arrays, count as different
-        return False

@@ -1,0 +1,110 @@
+"""Decides whether a step that a handler has issued is the detached step with the same completion id.
+
+Replay has checked a step whose command was recorded. If the command was lost, then so may be a read of the state or of
+the time that came before it, and the handler may have decided differently this time. So the two calls are compared.
+
+Each run of a handler creates its closures, partials and objects anew, so they are compared by what they contain. The
+detached step may have changed its own lists, objects and variables meanwhile. Those are therefore compared only if the
+handler has read something that can differ.
+"""
+
+from __future__ import annotations
+
+from asyncio import isfuture
+from dataclasses import is_dataclass
+from dis import get_instructions
+from functools import partial
+from types import CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+from holdfast._handler.steps.step import Step
+
+VALUES_MAX = 100_000
+"""Most pairs of values that one comparison descends into. Beyond that, the steps count as different."""
+_IMMUTABLE = (str, bytes, int, float, complex, frozenset, type, type(None))
+_UNBOUND = object()
+
+
+def is_same_step(detached: Step, issued: Step, may_differ: bool) -> bool:
+    """``may_differ`` is whether the handler may have read something that was not recorded."""
+    if detached.name != issued.name:
+        return False
+    if issued.again:
+        return True
+    pending: list[tuple[Any, Any]] = [(detached.function, issued.function), (detached.args, issued.args)]
+    pending += _by_key(detached.kwargs, issued.kwargs)
+    seen: dict[tuple[int, int], object] = {}  # It holds the pairs, so that their ids are not used again.
+    while pending:
+        pair = old, new = pending.pop()
+        if old is new or (id(old), id(new)) in seen:
+            continue
+        seen[id(old), id(new)] = pair
+        if type(old).__qualname__ != type(new).__qualname__:  # A handler may define a class anew, too.
+            return False
+        parts = _parts(old, new, may_differ)
+        if parts is None or len(seen) > VALUES_MAX:
+            return False
+        pending += parts
+    return True
+
+
+def _parts(old: Any, new: Any, may_differ: bool) -> list[tuple[Any, Any]] | None:
+    """Return the pairs on which the sameness of two values of one type depends, or None if they differ."""
+    if isinstance(old, FunctionType):
+        return _captured(old, new, may_differ) if old.__code__ is new.__code__ else None
+    if isinstance(old, MethodType):
+        return [(old.__func__, new.__func__), (old.__self__, new.__self__)]
+    if isinstance(old, partial):
+        return [(old.func, new.func), (old.args, new.args), *_by_key(old.keywords, new.keywords)]
+    if isinstance(old, tuple) or (may_differ and isinstance(old, list)):
+        return list(zip(old, new, strict=True)) if len(old) == len(new) else None
+    if isinstance(old, type) and "<locals>" in old.__qualname__:
+        return [] if old.__qualname__ == new.__qualname__ else None
+    if isinstance(old, _IMMUTABLE):
+        return [] if old == new or (old != old and new != new) else None
+    if (
+        (not may_differ and not _is_value(old))
+        or isfuture(old)
+        or type(old).__module__.startswith("holdfast._handler.")
+    ):
+        return []  # The context and its futures belong to their attempt.
+    if isinstance(old, dict):
+        return _by_key(old, new)
+    if hasattr(old, "__dict__") and (type(old).__eq__ is object.__eq__ or is_dataclass(old)):
+        return _by_key(vars(old), vars(new))
+    try:
+        return [] if old == new else None
+    except Exception:  # noqa: BLE001 - values that can't be compared, such as arrays, count as different
+        return None
+
+
+def _is_value(value: Any) -> bool:
+    """Return whether the value is hashed by its content, as a date or a decimal is, and so does not change."""
+    return type(value).__hash__ not in (None, object.__hash__)
+
+
+def _by_key(old: Any, new: Any) -> list[tuple[Any, Any]]:
+    return [(old.get(key, _UNBOUND), new.get(key, _UNBOUND)) for key in {*old, *new}]
+
+
+def _captured(old: FunctionType, new: FunctionType, may_differ: bool) -> list[tuple[Any, Any]]:
+    """Return the pairs of the defaults and the free variables of two functions with the same code."""
+    skipped = set[str]() if may_differ else _assigned_variables(old.__code__)
+    cells = zip(old.__code__.co_freevars, old.__closure__ or (), new.__closure__ or (), strict=True)
+    return [
+        (old.__defaults__, new.__defaults__),
+        *_by_key(old.__kwdefaults__ or {}, new.__kwdefaults__ or {}),
+        *((_value(one), _value(other)) for name, one, other in cells if name not in skipped),
+    ]
+
+
+def _assigned_variables(code: CodeType) -> set[str]:
+    """Return the variables of enclosing functions that the code assigns to, with ``nonlocal``."""
+    return {each.argval for each in get_instructions(code) if each.opname == "STORE_DEREF"}
+
+
+def _value(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return _UNBOUND

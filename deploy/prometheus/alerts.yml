@@ -151,6 +151,14 @@ groups:
           summary: "The backup of {{ $labels.instance }} has a gap, whose times can't be restored"
           runbook: docs/runbook.md#the-backup-is-behind
 
+      - alert: HoldfastBackupNotVerified
+        expr: time() - holdfast_backup_verified_timestamp_seconds > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No `holdfast backup verify` has succeeded for two days, according to {{ $labels.instance }}"
+          runbook: docs/runbook.md#the-backup-is-not-verified
+
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_expires_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}

@@ -63,6 +63,19 @@ tests:
       - eval_time: 80m
         alertname: HoldfastScheduleFails
         exp_alerts: []
+  - name: a backup whose last verification is two days old raises an alert
+    interval: 5m
+    input_series:
+      - {series: 'holdfast_backup_verified_timestamp_seconds{instance="a"}', values: "-172800x24"}
+      - {series: 'holdfast_backup_verified_timestamp_seconds{instance="b"}', values: "-86400x24"}
+    alert_rule_test:
+      - eval_time: 90m
+        alertname: HoldfastBackupNotVerified
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: No `holdfast backup verify` has succeeded for two days, according to a
+              runbook: docs/runbook.md#the-backup-is-not-verified
   - name: a backup that keeps failing raises an alert, one that fails briefly does not
     interval: 1m
     input_series:

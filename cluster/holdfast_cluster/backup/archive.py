@@ -4,6 +4,7 @@
 
     <backup.url>/<archive name>/          one archive for each history of a cluster
       manifest                            the cluster's name and its number of partitions
+      records/                            what the archive can restore; see `record`
       partition-0/                        and likewise log-0/ for a public log
         log/<first index>                 a `Chunk` of committed entries, or the record of a gap
         snapshots/<index>-<time>-<token>  a `Snapshot`, written after its parts
@@ -36,7 +37,6 @@ from holdfast_log.types import (
     PUBLIC_LOG_FIRST,
     PUBLIC_LOGS_MAX,
     EntryKind,
-    public_log_group,
 )
 from holdfast_proto.installation import install_hint
 
@@ -61,9 +61,11 @@ Index = Annotated[int, Meta(ge=0, le=2**62)]
 TimeMs = Annotated[int, Meta(ge=0, lt=10**14)]
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster: str
     partitions: Annotated[int, Meta(ge=1, le=1_024)]
+    has_records: bool = False
+    """False if a release without records began the archive. Only then may it lack one and still be complete."""
 
 
 class ArchivedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -170,7 +172,11 @@ class Archive:
         stored = seal(_MANIFEST, msgspec.msgpack.encode(manifest))
         if self.store.create(_MANIFEST, stored) and self.store.create(_MANIFEST, stored):
             raise BackupError(f"{self.url} does not support conditional writes (If-None-Match), which a backup needs")
-        if (found := self.manifest()) != manifest:
+        try:
+            found = self.manifest()
+        except BadObject as error:
+            raise BackupError(f"{error}; delete that object, and the nodes write it again") from error
+        if (found.cluster, found.partitions) != (manifest.cluster, manifest.partitions):
             raise BackupError(f"{self.url} belongs to cluster {found.cluster!r} with {found.partitions} partitions")
 
     def manifest(self) -> Manifest:
@@ -183,10 +189,6 @@ class Archive:
 
     def group(self, number: int) -> GroupArchive:
         return GroupArchive(self, number)
-
-    def groups(self) -> list[GroupArchive]:
-        numbers = [*range(self.manifest().partitions), *map(public_log_group, self.public_logs())]
-        return [self.group(number) for number in numbers]
 
     def read(self, key: str) -> bytes:
         try:
@@ -211,16 +213,16 @@ class GroupArchive:
         self.archive = archive
         self.number = number
         self._store = archive.store
-        self._folder = f"partition-{number}" if number < PUBLIC_LOG_FIRST else f"log-{number - PUBLIC_LOG_FIRST}"
+        self.folder = f"partition-{number}" if number < PUBLIC_LOG_FIRST else f"log-{number - PUBLIC_LOG_FIRST}"
 
     # ------------------------------------------------------------ chunks
 
     def chunk_key(self, first: int) -> str:
-        return f"{self._folder}/log/{first:020}"
+        return f"{self.folder}/log/{first:020}"
 
     def chunks(self, start: int = 1) -> Iterator[tuple[int, int]]:
         """Yield the first index and the stored size of each chunk that starts at ``start`` or later, in order."""
-        for key, size in self._store.objects(f"{self._folder}/log", self.chunk_key(max(0, start - 1))):
+        for key, size in self._store.objects(f"{self.folder}/log", self.chunk_key(max(0, start - 1))):
             if _CHUNK_NAME.fullmatch(name := key.rpartition("/")[2]):
                 yield int(name), size
 
@@ -239,11 +241,11 @@ class GroupArchive:
     # ------------------------------------------------------------ snapshots
 
     def snapshot_key(self, id: SnapshotId) -> str:
-        return f"{self._folder}/snapshots/{id.applied_index:020}-{id.time_ms:014}-{id.token}"
+        return f"{self.folder}/snapshots/{id.applied_index:020}-{id.time_ms:014}-{id.token}"
 
     def snapshots(self) -> list[SnapshotId]:
         """Return the ids of the complete snapshots, oldest first."""
-        names = (key.rpartition("/")[2] for key, _ in self._store.objects(f"{self._folder}/snapshots"))
+        names = (key.rpartition("/")[2] for key, _ in self._store.objects(f"{self.folder}/snapshots"))
         matches = map(_SNAPSHOT_NAME.fullmatch, names)
         return sorted(SnapshotId(int(match[1]), int(match[2]), match[3]) for match in matches if match)
 
@@ -256,7 +258,7 @@ class GroupArchive:
         self._store.create(key, seal(key, msgspec.msgpack.encode(snapshot)))
 
     def part_key(self, id: SnapshotId, number: int) -> str:
-        return f"{self._folder}/parts/{id.applied_index:020}-{id.token}-{number:06}"
+        return f"{self.folder}/parts/{id.applied_index:020}-{id.token}-{number:06}"
 
     def add_part(self, id: SnapshotId, number: int, content: bytes) -> int:
         """Upload a part and return its stored size."""
@@ -270,7 +272,7 @@ class GroupArchive:
 
     def part_keys_before(self, index: int) -> Iterator[str]:
         """Yield the keys of the parts of all snapshots before entry ``index``, including incomplete snapshots."""
-        for key, _ in self._store.objects(f"{self._folder}/parts"):
-            if key >= f"{self._folder}/parts/{index:020}":
+        for key, _ in self._store.objects(f"{self.folder}/parts"):
+            if key >= f"{self.folder}/parts/{index:020}":
                 return
             yield key

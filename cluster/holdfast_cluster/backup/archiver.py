@@ -52,6 +52,8 @@ SNAPSHOT_LOG_SHARE = 0.25
 """A snapshot is due early when the chunks since the last one exceed both the size above and this share of that
 snapshot. Replaying an invocation takes over ten times as long as copying it, so a smaller share shortens a restore,
 and a larger one saves CPU time on the node."""
+REPAIR_SECONDS = 600.0
+"""Shortest time between two snapshots that replace objects which can't be read back. The next may fare no better."""
 COMMIT_TIMES_MAX = 20_000
 """Commit times held for entries that wait for the store. Beyond this, every second one is dropped."""
 FLUSHES_MAX = 64
@@ -92,7 +94,9 @@ class Archiver:
         self._flushes: dict[bytes, int] = {}  # By flush id, the entry to wait for.
         self._upload_now = asyncio.Event()
         self._changed = asyncio.Event()
-        self._retention_due = self._check_due = 0.0
+        self._retention_due = self._check_due = self._repair_due = 0.0
+        self._doubts_end = False  # Whether to read the archive's end again before the next upload.
+        self._doubted_snapshot: SnapshotId | None = None  # A snapshot is due while this one is the newest.
         self._tasks = [
             asyncio.create_task(self._repeat("uploading the log", self._upload_log, RETRY_SECONDS_MAX)),
             asyncio.create_task(self._repeat("snapshots", self._maintain_snapshots, SNAPSHOT_RETRY_SECONDS_MAX)),
@@ -131,26 +135,46 @@ class Archiver:
         oldest = self._commit_times[0][1] if self._commit_times else now
         return now - min(oldest, self._unprotected_since_ms or now)
 
+    @property
+    def committed_index(self) -> int:
+        return self._replica.delivered
+
+    async def confirmed_index(self) -> int:
+        """Return an index up to which the log has all that was acknowledged before this call. Raises LogError."""
+        confirmed: asyncio.Future[LogError | None] = asyncio.get_running_loop().create_future()
+        self._replica.confirm_read(lambda error: None if confirmed.done() else confirmed.set_result(error))
+        if (error := await confirmed) is not None:
+            raise error
+        return self._replica.delivered
+
+    def repair(self, snapshot_ms: int) -> None:
+        """React to a failure to read back the snapshot of that time, or the log after it.
+
+        Lost last chunks are uploaded again. For any other object, only a new snapshot helps."""
+        now = asyncio.get_running_loop().time()
+        self._doubts_end = True
+        self._upload_now.set()
+        if self.snapshots and self.snapshots[-1].time_ms == snapshot_ms and now >= self._repair_due:
+            self._doubted_snapshot, self._repair_due = self.snapshots[-1], now + REPAIR_SECONDS
+
     async def flush(self, flush_id: bytes) -> None:
         """Return when the archive can restore all that was acknowledged before the first call with this id.
 
         A repeated call thus waits for the same entry, and a slow store eventually gets there. Raises LogError.
         """
         if flush_id not in self._flushes:
-            confirmed: asyncio.Future[LogError | None] = asyncio.get_running_loop().create_future()
-            self._replica.confirm_read(lambda error: None if confirmed.done() else confirmed.set_result(error))
-            if (error := await confirmed) is not None:
-                raise error
-            self._flushes = dict([*self._flushes.items(), (flush_id, self._replica.delivered)][-FLUSHES_MAX:])
+            index = await self.confirmed_index()
+            self._flushes = dict([*self._flushes.items(), (flush_id, index)][-FLUSHES_MAX:])
             self._check_due = 0.0
         self._upload_now.set()
         while not self._check_due:
             await self._changed.wait()
-        await self._wait_for_index(self._flushes[flush_id])
+        await self.upload_up_to(self._flushes[flush_id])
         while not self.restorable_from_ms:
             await self._changed.wait()
 
-    async def _wait_for_index(self, index: int) -> None:
+    async def upload_up_to(self, index: int) -> None:
+        """Upload without waiting for the interval, and return when the archive has the entry."""
         self._upload_now.set()
         while self._group is None or self.archived_index < index:
             await self._changed.wait()
@@ -189,6 +213,8 @@ class Archiver:
                 async with asyncio.timeout(self._shared.config.interval_ms / 1_000):
                     await self._upload_now.wait()
         self._upload_now.clear()
+        if self._doubts_end:
+            self._group, self._doubts_end = None, False
         try:
             if self._group is not None and asyncio.get_running_loop().time() >= self._check_due:
                 await self._check_snapshot(self._group)
@@ -320,7 +346,7 @@ class Archiver:
                     await self._changed.wait()
 
     def _snapshot_is_due(self) -> bool:
-        if self._newest is None or not self.restorable_from_ms:
+        if self._newest is None or not self.restorable_from_ms or self.snapshots[-1] == self._doubted_snapshot:
             return True
         if self.archived_index <= self._newest.required_index:
             return False
@@ -333,7 +359,7 @@ class Archiver:
         run, bytes_before = self._shared.threads.run, self._bytes_since_snapshot
         uploaded = await self._source.upload(group)
         id = uploaded.id
-        await self._wait_for_index(uploaded.required_index)
+        await self.upload_up_to(uploaded.required_index)
         is_later = self._newest is not None and self.snapshots[-1:] and self.snapshots[-1] < id
         start = self._newest.chunk_first if self._newest is not None and is_later else 1
         chunk_first = await run(_chunk_with, group, id.applied_index + 1, start)

@@ -1,9 +1,4 @@
-"""Reads the archived log of one group after a snapshot, and notices where it is incomplete.
-
-A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly). Its log is
-stored as *chunks*, objects with consecutive entries. A chunk without entries records a *gap*: they were trimmed before
-they could be uploaded.
-"""
+"""Reads the archived log of one group after a snapshot, and notices where it is incomplete."""
 
 from __future__ import annotations
 
@@ -40,6 +35,18 @@ def read_chunks(
         window.extend(islice(started, 1))
 
 
+def archived_end(group: GroupArchive, start: int) -> tuple[int, int]:
+    """Return the index and the commit time of the archive's last entry, as far as its chunks from ``start`` on tell."""
+    first = max((first for first, _ in group.chunks(start)), default=None)
+    if first is None:
+        return 0, 0
+    try:
+        chunk = group.chunk(first)
+    except BadObject:
+        return first, 0
+    return chunk.last, chunk.commit_times[-1][1] if chunk.commit_times else 0
+
+
 class ArchivedLog:
     """Reading ends at the archive's end, or at the first gap or bad object, which `problem` then describes."""
 
@@ -51,7 +58,9 @@ class ArchivedLog:
         until_ms: int | None,
         downloads: Executor,
         read_ahead: int,
+        recorded_last: int = 0,
     ) -> None:
+        """``recorded_last`` is the last entry that was in the archive according to its record."""
         self.snapshot_id = snapshot_id
         self.snapshot = snapshot
         self.problem = ""
@@ -59,21 +68,20 @@ class ArchivedLog:
         """The time up to which the group is restored. For a partition, the caller raises it after the replay."""
         self.term = 0
         """The highest term that was read."""
+        self.index = snapshot_id.applied_index
+        """The last entry that was read."""
+        self.passed_until = False
+        """Whether `entries_until_cut` has stopped at an entry after the time to restore."""
         self._group = group
+        self._recorded_last = recorded_last
         self._until_ms = until_ms
         self._downloads = downloads
         self._read_ahead = read_ahead
-        self._index = snapshot_id.applied_index  # The last entry that was read.
 
     @property
-    def restorable_until_ms(self) -> int:
-        """The latest time that `problem` does not affect; -1 if the snapshot itself needs the missing entries."""
-        return self.time_ms if self._index >= self.snapshot.required_index else -1
-
-    @property
-    def is_short(self) -> bool:
-        """Whether a problem has ended the log before the time to restore."""
-        return bool(self.problem) and (self._until_ms is None or self._until_ms > self.restorable_until_ms)
+    def lacks_required_entries(self) -> bool:
+        """Whether `problem` has ended the log before the entries that the snapshot itself needs."""
+        return bool(self.problem) and self.index < self.snapshot.required_index
 
     def batches(self) -> Iterator[tuple[int, Batch]]:
         """Yield the commands of a partition's log, with the index of their entry."""
@@ -84,6 +92,7 @@ class ArchivedLog:
                         batch = decode_batch(entry.payload)
                     except UnknownCommand as error:
                         self.problem = str(self._group.archive.bad(self._group.chunk_key(chunk.first), f"({error})"))
+                        self.index = entry.index - 1
                         return
                     yield entry.index, batch
 
@@ -98,6 +107,7 @@ class ArchivedLog:
             if included := [entry for entry in entries if entry.index <= last]:
                 yield included
             if last < chunk.last:
+                self.passed_until = True
                 return
 
     def _chunks(self) -> Iterator[tuple[Chunk, list[Entry]]]:
@@ -106,7 +116,7 @@ class ArchivedLog:
         damage: BadObject | None = None  # It matters only if no later chunk continues the log.
         try:
             for first, download in read_chunks(group, expected, self._downloads, self._read_ahead):
-                if first > self._index + 1:
+                if first > self.index + 1:
                     raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
                 try:
                     chunk, damage = download.result(), None
@@ -115,7 +125,7 @@ class ArchivedLog:
                     continue
                 expected = chunk.last + 1
                 self.term = max(self.term, chunk.entries[-1].term if chunk.entries else 0)
-                if chunk.last <= self._index:
+                if chunk.last <= self.index:
                     continue
                 if not chunk.entries:
                     self.problem = (
@@ -123,10 +133,10 @@ class ArchivedLog:
                         f"were trimmed before they could be uploaded{self._end_of_gap(chunk)}"
                     )
                     return
-                numbered = islice(enumerate(chunk.entries, first), self._index + 1 - first, None)
-                self._index = chunk.last
+                numbered = islice(enumerate(chunk.entries, first), self.index + 1 - first, None)
+                self.index = chunk.last
                 yield chunk, [Entry(entry.term, index, entry.kind, entry.payload) for index, entry in numbered]
-            if damage or expected <= self.snapshot.required_index:
+            if damage or expected <= max(self.snapshot.required_index, self._recorded_last):
                 raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
         except BadObject as error:
             self.problem = str(error)

@@ -5,15 +5,12 @@
     for each partition: download a snapshot ─▶ replay all logs to the cut ─▶ is a snapshot ahead of the cut?
                               ▲                                                    │ yes: take an older one
                               └────────────────────────────────────────────────────┘
-    then: mark the tables as paused ─▶ write a WAL that continues after them, with the public logs' entries
+    then: is it complete? ─▶ mark the tables as paused ─▶ write a WAL that continues after them, with the public logs
 
 The restored node is the only member of every group, and the cluster copies the data to the other nodes. Restoring on
 each node instead would make replicas that differ whenever the nodes see different objects.
 
 Memory is bounded by a few chunks for each partition, and by the changes that are not yet written back.
-
-The *cut* is the entry of each partition's log at which the replay stops, chosen so that no partition has received a
-message that its sender has not yet sent. A *group* is the Raft group of a partition or of a public log.
 """
 
 from __future__ import annotations
@@ -25,12 +22,14 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from holdfast_cluster.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
-from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, format_time
+from holdfast_cluster.backup.completeness import Completeness, GroupEnd, judge
+from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, archived_end, format_time
 from holdfast_cluster.backup.object_store import BackupError, BadObject
+from holdfast_cluster.backup.record import read_contents
 from holdfast_cluster.config.config import Config
 from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
 from holdfast_log.node.succession import write_generation
@@ -56,11 +55,12 @@ KAFKA_BOOKMARKS = b"kafka/bookmarks/"
 class NotRestorable(BackupError):
     """The requested time can't be restored. ``latest_ms`` is the latest earlier time that can, if any."""
 
-    def __init__(self, problems: list[str], latest_ms: int | None) -> None:
+    def __init__(self, problems: list[str], latest_ms: int | None, *, has_remainder: bool = False) -> None:
         advice = "no earlier time can be restored"
         if latest_ms is not None:
             advice = f"the latest time that can still be restored is --until {format_time(latest_ms)}"
-        super().__init__("; ".join([*problems, advice]))
+        remainder = ["`holdfast restore --allow-incomplete` restores what there is"] if has_remainder else []
+        super().__init__("; ".join([*problems, *remainder, advice]))
         self.latest_ms = latest_ms
 
 
@@ -80,20 +80,34 @@ class RestoredGroup:
 class Restored:
     groups: list[RestoredGroup] = field(default_factory=list)
     damaged: list[str] = field(default_factory=list)
-    """The damaged snapshots that were replaced by older ones."""
+    """The damaged objects for which others stood in, such as a snapshot that was replaced by an older one."""
+    complete_until_ms: int = 0
+    """The restore has all that was acknowledged before this time; 0 if the archive has no record to prove any."""
+    missing: list[str] = field(default_factory=list)
+    """What an incomplete restore lacks."""
+    reached: dict[int, int] = field(default_factory=dict)
+    """By group, the last entry that was restored, including those of Raft itself, which hold no commands."""
     running: int = 0
     """The invocations that were running at the cut."""
     bookmarks: list[pb.KafkaBookmarks] = field(default_factory=list)
 
 
-async def restore(archive: Archive, config: Config, until_ms: int | None, progress: Callable[[str], None]) -> Restored:
+async def restore(
+    archive: Archive,
+    config: Config,
+    until_ms: int | None,
+    progress: Callable[[str], None],
+    *,
+    allow_incomplete: bool = False,
+) -> Restored:
     """Restore the latest consistent state up to ``until_ms`` into the node's data directory.
 
-    It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote.
+    It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote. Ending
+    before ``until_ms`` or before the archive's record is such an error, unless ``allow_incomplete`` is set.
     """
     directory = Path(config.node.data_dir)
     with new_directory(directory), ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="restore") as downloads:
-        return await _Restore(archive, config, until_ms, progress, downloads).run()
+        return await _Restore(archive, config, until_ms, progress, downloads, allow_incomplete=allow_incomplete).run()
 
 
 class _Restore:
@@ -104,15 +118,19 @@ class _Restore:
         until_ms: int | None,
         progress: Callable[[str], None],
         downloads: ThreadPoolExecutor,
+        *,
+        allow_incomplete: bool,
     ) -> None:
         self._archive = archive
+        self._contents = read_contents(archive)  # First, because a running cluster's record must not be ahead of us.
         self._config = config
         self._partitions = config.node.partitions
         self._directory = Path(config.node.data_dir)
         self._until_ms = until_ms
+        self._allow_incomplete = allow_incomplete
         self._progress = progress
         self._downloads = downloads
-        self._result = Restored()
+        self._result = Restored(damaged=list(self._contents.damaged))
         self._candidates: dict[int, list[SnapshotId]] = {}  # By group, the snapshots still to be tried; newest last.
         self._earliest_ms = 0  # The time of the oldest snapshot that every group has.
 
@@ -125,20 +143,16 @@ class _Restore:
                 await self._replay(stores, replays)
                 for log, replay in zip(logs, replays, strict=True):
                     log.time_ms = max(log.time_ms, replay.time_ms)
-                broken = [
-                    log for log, replay in zip(logs, replays, strict=True) if replay.next is None and log.is_short
-                ]
-                # A log that ends too early fails the restore in `_finish`, so no older snapshot is tried.
-                if ahead := set() if broken else ahead_of_cut(replays):
+                ahead = ahead_of_cut(replays)
+                # A log that ends too early makes the others' snapshots seem ahead. Older ones would not help.
+                if ahead and not self._fails_for_bad_log(logs, replays):
                     self._take_older_snapshots(ahead)
                     continue
-                if blocked := blocked_forever(replays):
-                    raise self._impassable(blocked)
-                await self._finish(stores, logs, replays, broken)
+                await self._finish(stores, logs, replays)
                 return self._result
 
     def _list_snapshots(self) -> None:
-        for group in self._archive.groups():
+        for group in map(self._archive.group, self._contents.groups):
             snapshots = group.snapshots()
             if not snapshots:
                 raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
@@ -150,15 +164,6 @@ class _Restore:
             ]
         if not all(self._candidates.values()):
             raise BackupError(f"the earliest time that can be restored is {format_time(self._earliest_ms)}")
-
-    def _impassable(self, blocked: list[Replay]) -> NotRestorable:
-        waiting = [(replay, *replay.next) for replay in blocked if replay.next is not None]
-        problems = [
-            f"entry {index} of partition {replay.partition} waits for partition {replay.waits_for}, which waits too"
-            for replay, index, _ in waiting
-        ]
-        latest_ms = min(batch.now_ms for _, _, batch in waiting) - 1
-        return NotRestorable(problems, latest_ms if latest_ms >= self._earliest_ms else None)
 
     def _take_older_snapshots(self, partitions: set[int]) -> None:
         for number in partitions:
@@ -182,7 +187,9 @@ class _Restore:
                 candidates.pop()
             else:
                 read_ahead = max(1, 2 * DOWNLOADS_MAX // self._partitions)
-                return ArchivedLog(group, id, snapshot, self._until_ms, self._downloads, read_ahead)
+                recorded = self._contents.record.groups.get(group.number) if self._contents.record else None
+                recorded_last = 0 if recorded is None else recorded.chain.last
+                return ArchivedLog(group, id, snapshot, self._until_ms, self._downloads, read_ahead, recorded_last)
         raise NotRestorable(self._result.damaged, None)
 
     # ------------------------------------------------------------ partitions
@@ -228,9 +235,8 @@ class _Restore:
         stores: tuple[LmdbStore, ...],
         logs: tuple[ArchivedLog, ...],
         replays: tuple[Replay, ...],
-        broken: list[ArchivedLog],
     ) -> None:
-        """Write the WAL, and prepare the tables for the new cluster. Raises NotRestorable if any log is too short."""
+        """Write the WAL, and prepare the tables for the new cluster. Raises NotRestorable."""
         node = self._config.node
         indexes = [max(replay.index, log.snapshot_id.applied_index) for log, replay in zip(logs, replays, strict=True)]
         # Tables hold indexes as versions, also those of partition 0. New versions must be higher than all of them.
@@ -247,7 +253,7 @@ class _Restore:
         )
         with closing(wal):
             public_logs = [self._copy_public_log(number, wal) for number in range(self._config.log.public_logs)]
-            self._require_complete([*broken, *(log for log in public_logs if log is not None and log.is_short)])
+            self._require_complete(self._ends(logs, replays) | {end.number: end for end in public_logs if end})
             for store, log, replay, index in zip(stores, logs, replays, indexes, strict=True):
                 group = RestoredGroup(replay.partition, index, log.time_ms, log.snapshot_id.time_ms, replay.waits_for)
                 self._result.groups.append(group)
@@ -265,7 +271,7 @@ class _Restore:
             if name.startswith(KAFKA_BOOKMARKS):
                 self._result.bookmarks.append(pb.KafkaBookmarks.FromString(content))
 
-    def _copy_public_log(self, number: int, wal: NewWal) -> ArchivedLog | None:
+    def _copy_public_log(self, number: int, wal: NewWal) -> GroupEnd | None:
         """Write a public log's entries into the WAL. A log that the archive lacks is new, and starts empty."""
         group = public_log_group(number)
         if group not in self._candidates:
@@ -280,10 +286,54 @@ class _Restore:
             index = entries[-1].index
             self._progress(f"log {number}: restored up to entry {index:,}")
         self._result.groups.append(RestoredGroup(group, index, log.time_ms, log.snapshot_id.time_ms))
-        return log
+        return self._end(group, log, log.index, passed_until=log.passed_until)
 
-    def _require_complete(self, broken: list[ArchivedLog]) -> None:
-        if broken:
-            latest_ms = min(log.restorable_until_ms for log in broken)
-            problems = [*self._result.damaged, *(log.problem for log in broken)]
-            raise NotRestorable(problems, latest_ms if latest_ms >= self._earliest_ms else None)
+    # ------------------------------------------------------------ completeness
+
+    def _ends(self, logs: tuple[ArchivedLog, ...], replays: tuple[Replay, ...]) -> dict[int, GroupEnd]:
+        ends, blocked = {}, blocked_forever(replays)
+        for number, (log, replay) in enumerate(zip(logs, replays, strict=True)):
+            if replay.next is None:
+                ends[number] = self._end(number, log, log.index)
+                continue
+            index, batch = replay.next
+            end = self._end(number, log, index - 1, waits_for=replay.waits_for, passed_until=replay.waits_for is None)
+            ends[number] = replace(end, is_blocked=replay in blocked, next_ms=batch.now_ms)
+        return ends
+
+    def _end(
+        self, number: int, log: ArchivedLog, index: int, *, waits_for: int | None = None, passed_until: bool = False
+    ) -> GroupEnd:
+        archived_index = archived_ms = 0
+        if log.problem or waits_for is not None:
+            archived_index, archived_ms = archived_end(self._archive.group(number), log.snapshot.chunk_first)
+        return GroupEnd(
+            number=number,
+            index=index,
+            time_ms=-1 if log.lacks_required_entries else log.time_ms,
+            passed_until=passed_until,
+            problem=log.problem,
+            waits_for=waits_for,
+            archived_index=archived_index,
+            archived_ms=archived_ms,
+        )
+
+    def _judge(self, ends: dict[int, GroupEnd]) -> Completeness:
+        return judge(ends, self._contents.record, self._until_ms, predates_records=self._contents.predates_records)
+
+    def _fails_for_bad_log(self, logs: tuple[ArchivedLog, ...], replays: tuple[Replay, ...]) -> bool:
+        """Return whether `_require_complete` is certain to raise, because of a gap or a bad chunk."""
+        problems = tuple(log.problem for log in logs if log.problem)
+        if self._allow_incomplete or not problems:
+            return False
+        return any(line.startswith(problems) for line in self._judge(self._ends(logs, replays)).missing)
+
+    def _require_complete(self, ends: dict[int, GroupEnd]) -> None:
+        reached_ms, missing = self._judge(ends)
+        has_remainder = reached_ms >= 0
+        if missing and not (self._allow_incomplete and has_remainder):
+            latest_ms = reached_ms if reached_ms >= self._earliest_ms else None
+            raise NotRestorable([*self._result.damaged, *missing], latest_ms, has_remainder=has_remainder)
+        self._result.missing = missing
+        self._result.reached = {number: end.index for number, end in ends.items()}
+        self._result.complete_until_ms = 0 if self._contents.record is None else reached_ms

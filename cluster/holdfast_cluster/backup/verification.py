@@ -1,8 +1,4 @@
-"""Checks every object of an archive, including those that only a restore to an earlier time would read.
-
-An *archive* is a cluster's backup. For each Raft group it has snapshots, whose data is stored in *parts*, and *chunks*
-of consecutive log entries.
-"""
+"""Checks every object of an archive, including those that only a restore to an earlier time would read."""
 
 from __future__ import annotations
 

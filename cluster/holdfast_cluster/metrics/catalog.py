@@ -120,10 +120,18 @@ DEPLOYMENTS = _add("deployments", G, "Registered deployments.")
 
 # The continuous backup, on nodes that have a backup.url.
 BACKUP_LAG = _add(
-    "backup_lag_seconds", G, "Age of the oldest change in the partitions and logs led here that a restore would lack."
+    "backup_lag_seconds", G, "Age of the archive's record of what it can restore. A restore may lack later changes."
 )
-BACKUP_FAILING = _add("backup_failing", G, "Partitions and logs led here whose last request to the store failed.")
-BACKUP_FAILURES = _add("backup_failures_total", C, "Failed attempts to upload entries or snapshots, or to delete them.")
+BACKUP_FAILING = _add(
+    "backup_failing",
+    G,
+    "Partitions and logs led here whose last request to the store failed, plus 1 if the archive can't be proven "
+    "complete or a node lacks backup.url.",
+)
+BACKUP_VERIFIED = _add(
+    "backup_verified_timestamp_seconds", G, "When `holdfast backup verify` last succeeded; 0 if it never has."
+)
+BACKUP_FAILURES = _add("backup_failures_total", C, "Failed attempts to upload, read back or delete objects.")
 BACKUP_UPLOADED = _add("backup_uploaded_bytes_total", C, "Compressed bytes that were uploaded.")
 BACKUP_GAPS = _add("backup_gaps_total", C, "Times that entries were trimmed before they could be uploaded.")
 

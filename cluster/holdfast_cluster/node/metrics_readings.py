@@ -11,7 +11,9 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
 from holdfast_cluster.admin.listener import NodeStatus
+from holdfast_cluster.backup.archiver import Archiver
 from holdfast_cluster.backup.node_backup import NodeBackup
+from holdfast_cluster.backup.recorder import Recorder
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.http.server import HttpServer
@@ -113,9 +115,10 @@ def read_node(node: MeteredNode) -> list[Reading]:
 
 
 def _backup(backup: NodeBackup) -> Iterator[Reading]:
-    archivers = backup.archivers.values()
-    yield Reading(m.BACKUP_LAG, max((archiver.lag_ms for archiver in archivers), default=0) / 1_000)
-    yield Reading(m.BACKUP_FAILING, sum(bool(archiver.problem) for archiver in archivers))
+    parts: list[Recorder | Archiver] = [backup.recorder, *backup.archivers.values()]
+    yield Reading(m.BACKUP_LAG, max(part.lag_ms for part in parts) / 1_000)
+    yield Reading(m.BACKUP_FAILING, sum(bool(part.problem) for part in parts))
+    yield Reading(m.BACKUP_VERIFIED, backup.recorder.verified_ms / 1_000)
     yield Reading(m.BACKUP_FAILURES, backup.shared.failures)
     yield Reading(m.BACKUP_UPLOADED, backup.shared.uploaded_bytes)
     yield Reading(m.BACKUP_GAPS, backup.shared.gaps)

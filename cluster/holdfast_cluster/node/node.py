@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
-from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name
+from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
@@ -185,6 +185,7 @@ class Node:
             self.backup = NodeBackup(
                 config, self.processors, clock_ms=clock_ms, archive_name=partial(ask_archive_name, self.router),
                 deployments=lambda: self.catalog.deployments,
+                ask_others=lambda inquiry: ask_other_backups(self, self.maintenance.others, inquiry),
             )  # fmt: skip
         self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
         log_servicer = LogServicer(self.public_logs, self._grpc_address)

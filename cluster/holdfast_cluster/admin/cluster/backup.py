@@ -1,8 +1,4 @@
-"""The backup as a whole: the name of its archive, its status across nodes, and flushing it.
-
-The *archive* is this cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
-public log (a log that users append to); its leader uploads its entries and snapshots.
-"""
+"""The backup as a whole: the name of its archive, its status across nodes, and flushing it."""
 
 from __future__ import annotations
 
@@ -12,11 +8,14 @@ import time
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 
+import msgspec
+
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
-from holdfast_cluster.backup.node_backup import NodeBackup
+from holdfast_cluster.backup.node_backup import ANSWER_SECONDS_MAX, NodeBackup
 from holdfast_cluster.backup.object_store import BackupError
+from holdfast_cluster.backup.recorder import NO_LEADER, Answer, Inquiry, Mark, misconfiguration
 from holdfast_cluster.routing.admin_error import AdminError, Refused
 from holdfast_cluster.routing.router import Router
 from holdfast_log.types import group_name, public_log_group
@@ -27,12 +26,10 @@ from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
 from holdfast_proto import admin_pb2 as pb
 
 ARCHIVE_NAME, BACKUP_OF_NODE, FLUSH_BACKUP_OF_NODE = "ArchiveName", "BackupOfNode", "FlushBackupOfNode"
+BACKUP_INQUIRY = "BackupInquiry"
 
-FLUSH_SECONDS_MAX = 1.5
-"""Longest time that a node waits for its uploads before it responds; it must fit the deadline of `ask_other_nodes`."""
 FLUSH_REQUEST_SECONDS_MAX = 3.0
-"""Time after which the first pass of a request ends, so that the caller can check its own deadline."""
-RETRY_SECONDS = 0.1
+"""Time after which a request returns incomplete, so that the caller can check its own deadline."""
 
 
 async def ask_archive_name(router: Router) -> str:
@@ -41,6 +38,41 @@ async def ask_archive_name(router: Router) -> str:
         return (await at_leader(router, CATALOG_PARTITION, ARCHIVE_NAME, b"")).decode()
     except AdminError as error:
         raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
+
+
+async def ask_other_backups(node: AdminNode, others: NodeRequests | None, inquiry: Inquiry) -> list[Answer]:
+    """Return the answers of the other nodes to this node's recorder."""
+    responses = await ask_other_nodes(node, others, BACKUP_INQUIRY, msgspec.msgpack.encode(inquiry))
+    answers = [msgspec.msgpack.decode(each, type=Answer) for each in responses.values() if each is not None]
+    marked = {mark.number for answer in answers for mark in answer.marks}
+    if inquiry.wanted.keys() - marked:
+        for name in (name for name, response in responses.items() if response is None):
+            answers += await _ask_earlier_release(others, name)
+    return answers
+
+
+async def _ask_earlier_release(others: NodeRequests | None, name: str) -> list[Answer]:
+    """Make up the answer of a node that knows no inquiries: after a flush, its uploads cover all it acknowledged."""
+    assert others is not None
+    try:
+        async with asyncio.timeout(2 * ANSWER_SECONDS_MAX):
+            flush = pb.BackupStatus.FromString(await others.ask(name, 0, FLUSH_BACKUP_OF_NODE, secrets.token_bytes(16)))
+            report = pb.BackupStatus.FromString(await others.ask(name, 0, BACKUP_OF_NODE, b""))
+    except (AdminError, TimeoutError):
+        return []
+    flushed = {group.number for group in flush.groups}
+    marks = [
+        Mark(
+            number=group.number,
+            index=group.archived_index,
+            archived_index=group.archived_index,
+            snapshot_ms=group.newest_snapshot_ms,
+            restorable_from_ms=group.restorable_from_ms if group.number in flushed else 0,
+            problem=group.problem,
+        )
+        for group in report.groups
+    ]
+    return [Answer(name, report.url, marks)]
 
 
 class BackupAdmin:
@@ -61,6 +93,7 @@ class BackupAdmin:
             ARCHIVE_NAME: self._archive_name,
             BACKUP_OF_NODE: self._status_here,
             FLUSH_BACKUP_OF_NODE: self._flush_here,
+            BACKUP_INQUIRY: self._answer_inquiry,
         }
         self._node = node
         self._backup = backup
@@ -69,59 +102,58 @@ class BackupAdmin:
         self._naming = asyncio.Lock()
 
     async def status(self) -> pb.BackupStatus:
-        """Combine the reports of all leaders."""
-        reports = [report for report in await self._ask_all(BACKUP_OF_NODE, b"") if report.enabled]
+        """Combine the newest record that any node knows with the reports of all leaders."""
+        answers = await self._ask_all(BACKUP_OF_NODE, b"")
+        by_node = {node: pb.BackupStatus.FromString(answer) for node, answer in answers.items()}
+        reports = [report for report in by_node.values() if report.enabled]
         if not reports:
             return pb.BackupStatus()
         reported = {group.name: group for report in reports for group in report.groups}
-        unreported = "its backup is unknown: it has no leader, or the leader does not respond or has no backup.url"
         groups = [
-            reported.get(name) or pb.BackupGroup(name=name, number=number, problem=unreported)
+            reported.get(name) or pb.BackupGroup(name=name, number=number, problem=NO_LEADER)
             for number, name in zip(self._groups, map(group_name, self._groups), strict=True)
         ]
-        status = pb.BackupStatus(enabled=True, url=max((report.url for report in reports), key=len), groups=groups)
-        status.lag_ms = max(group.lag_ms for group in groups)
-        status.problem = next((f"{group.name}: {group.problem}" for group in groups if group.problem), "")
-        if other := next((report.url for report in reports if not f"{status.url}/".startswith(f"{report.url}/")), ""):
-            status.problem = f"the nodes back up to different places, {status.url} and {other}; set the same backup.url"
-        elif all(group.restorable_from_ms for group in groups):
-            status.restorable_from_ms = max(group.restorable_from_ms for group in groups)
-            status.restorable_until_ms = max(status.restorable_from_ms, time.time_ns() // 1_000_000 - status.lag_ms)
-        if all(group.oldest_snapshot_ms for group in groups):
+        newest = max(reports, key=lambda report: (report.restorable_until_ms, report.lag_ms))
+        status = pb.BackupStatus(
+            enabled=True,
+            url=max((report.url for report in reports), key=len),
+            groups=groups,
+            restorable_from_ms=newest.restorable_from_ms,
+            restorable_until_ms=newest.restorable_until_ms,
+            lag_ms=max(newest.lag_ms, *(group.lag_ms for group in groups)),
+            verified_ms=max(report.verified_ms for report in reports),
+        )
+        if newest.restorable_from_ms and all(group.oldest_snapshot_ms for group in groups):
             status.oldest_snapshot_ms = max(group.oldest_snapshot_ms for group in groups)
+            # The retention may have deleted snapshots since the record was written.
+            status.restorable_from_ms = max(status.restorable_from_ms, status.oldest_snapshot_ms)
+        problems = [
+            misconfiguration({node: report.url for node, report in by_node.items()}),
+            *(f"{group.name}: {group.problem}" for group in groups if group.problem),
+            *(report.problem for report in reports),
+        ]
+        status.problem = next(filter(None, problems), "")
         return status
 
     async def flush(self, request_id: str = "") -> pb.FlushBackupResponse:
-        """Wait a few seconds until a restore would include all that was acknowledged before this call.
-
-        A snapshot that is taken during the first pass may depend on later entries of other partitions, which the second
-        pass uploads.
-        """
-        if not (await self.status()).enabled:
+        """Wait a few seconds until the archive's record covers all that was acknowledged before this call."""
+        if not (status := await self.status()).enabled:
             raise Refused("this cluster has no backup: set backup.url on every node")
-        deadline = time.monotonic() + FLUSH_REQUEST_SECONDS_MAX
+        if self._backup is None:
+            raise Refused(status.problem)
         flush_id = sha256(request_id.encode()).digest() if request_id else secrets.token_bytes(16)
-        complete = await self._flush_all(flush_id + b"1", deadline) and await self._flush_all(
-            flush_id + b"2", deadline + FLUSH_REQUEST_SECONDS_MAX
-        )
-        status = await self.status()
-        return pb.FlushBackupResponse(complete=complete and status.restorable_from_ms > 0, status=status)
+        try:
+            async with asyncio.timeout(FLUSH_REQUEST_SECONDS_MAX):
+                await self._backup.recorder.flush(flush_id)
+        except TimeoutError:
+            return pb.FlushBackupResponse(complete=False, status=await self.status())
+        return pb.FlushBackupResponse(complete=True, status=await self.status())
 
-    async def _flush_all(self, flush_id: bytes, deadline: float) -> bool:
-        """Ask the leaders until each group has been flushed once. Return False at the deadline."""
-        remaining = set(self._groups)
-        while True:
-            for report in await self._ask_all(FLUSH_BACKUP_OF_NODE, flush_id):
-                remaining -= {group.number for group in report.groups}
-            if not remaining or time.monotonic() >= deadline:
-                return not remaining
-            await asyncio.sleep(RETRY_SECONDS)
-
-    async def _ask_all(self, method: str, request: bytes) -> list[pb.BackupStatus]:
+    async def _ask_all(self, method: str, request: bytes) -> dict[str, bytes]:
         own, others = await asyncio.gather(
             self.between_nodes[method](request), ask_other_nodes(self._node, self._others(), method, request)
         )
-        return [pb.BackupStatus.FromString(each) for each in (own, *others.values()) if each is not None]
+        return {self._node.name: own} | {node: answer for node, answer in others.items() if answer is not None}
 
     # ------------------------------------------------------------ requests of other nodes
 
@@ -143,12 +175,17 @@ class BackupAdmin:
     async def _status_here(self, request: bytes) -> bytes:
         if self._backup is None:
             return b""
+        recorder = self._backup.recorder
+        recorder.look_for_verifications()
+        recorded = {} if recorder.record is None else recorder.record.groups
         groups = [
             pb.BackupGroup(
                 name=group_name(number),
                 number=number,
                 node=self._node.name,
                 archived_index=archiver.archived_index,
+                committed_index=archiver.committed_index,
+                recorded_index=recorded[number].index if number in recorded else 0,
                 lag_ms=archiver.lag_ms,
                 restorable_from_ms=archiver.restorable_from_ms,
                 oldest_snapshot_ms=archiver.snapshots[0].time_ms if archiver.snapshots else 0,
@@ -157,9 +194,23 @@ class BackupAdmin:
             )
             for number, archiver in self._backup.archivers.items()
         ]
-        return pb.BackupStatus(enabled=True, url=self._backup.url, groups=groups).SerializeToString()
+        return pb.BackupStatus(
+            enabled=True,
+            url=self._backup.url,
+            groups=groups,
+            restorable_from_ms=0 if recorder.record is None else recorder.record.restorable_from_ms,
+            restorable_until_ms=0 if recorder.record is None else recorder.record.time_ms,
+            lag_ms=recorder.lag_ms,
+            verified_ms=recorder.verified_ms,
+            problem=recorder.problem,
+        ).SerializeToString()
+
+    async def _answer_inquiry(self, request: bytes) -> bytes:
+        if self._backup is None:
+            return msgspec.msgpack.encode(Answer(self._node.name, url=""))
+        return msgspec.msgpack.encode(await self._backup.answer(msgspec.msgpack.decode(request, type=Inquiry)))
 
     async def _flush_here(self, flush_id: bytes) -> bytes:
-        """Return a status that lists only the groups that were flushed."""
-        flushed = [] if self._backup is None else await self._backup.flush(FLUSH_SECONDS_MAX, flush_id)
+        """Return a status that lists only the groups that were flushed. A node of an earlier release asks for it."""
+        flushed = [] if self._backup is None else await self._backup.flush(ANSWER_SECONDS_MAX, flush_id)
         return pb.BackupStatus(groups=[pb.BackupGroup(number=number) for number in flushed]).SerializeToString()

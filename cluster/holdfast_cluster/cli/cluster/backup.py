@@ -1,28 +1,27 @@
-"""``holdfast backup``
-
-The *archive* is the cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
-public log.
-"""
+"""``holdfast backup``"""
 
 from __future__ import annotations
 
 import secrets
 import time
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.durations import format_span
-from holdfast_cluster.cli.common.failure import CommandFailed
+from holdfast_cluster.cli.common.durations import DurationType, format_span, now_ms
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, timeout_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_table, printable
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
+POLL_SECONDS = 0.2
+NOT_YET = "nothing is known to be restorable yet: the archive has no record"
 NO_BACKUP = "this cluster has no backup: set backup.url on every node"
 
 
@@ -44,7 +43,8 @@ def backup() -> None:
 def status(address: str, as_json: bool) -> None:
     """Show which times can be restored, and how far the backup lags.
 
-    Exit code 1 if there is no backup, or if it is failing.
+    The times are those of the archive's record. Exit code 1 if there is no backup, if it is failing, or if it has no
+    record yet.
 
     \b
     Example:
@@ -57,13 +57,15 @@ def status(address: str, as_json: bool) -> None:
         _print_status(found)
     if found.problem:
         raise CommandFailed(f"the backup is failing: {found.problem}")
+    if not found.restorable_until_ms:
+        raise CommandFailed(f"{NOT_YET}; `holdfast backup now` waits for one")
 
 
 @backup.command()
 @client_options
 @timeout_option("How long to wait for the store.", default="10m")
 def now(address: str, as_json: bool, timeout_s: float) -> None:
-    """Wait until everything acknowledged so far is in the store.
+    """Wait until everything acknowledged so far can be restored.
 
     \b
     Example:
@@ -86,45 +88,112 @@ def now(address: str, as_json: bool, timeout_s: float) -> None:
 @backup.command()
 @click.argument("url", required=False)
 @click.option("--all", "every_object", is_flag=True, help="Also check the objects that only earlier times need.")
+@click.option(
+    "--every",
+    "every_s",
+    type=DurationType(),
+    help="Keep running, and verify at this interval. A failure is printed and does not end the command.",
+)
+@timeout_option("How long to wait until the archive has what the cluster has committed.", default="2m")
 @client_options
-def verify(url: str | None, every_object: bool, address: str, as_json: bool) -> None:
+def verify(
+    url: str | None, every_object: bool, every_s: float | None, timeout_s: float, address: str, as_json: bool
+) -> None:
     """Prove that a restore would work.
 
     The latest state is restored into a temporary directory (TMPDIR), so this command needs the store's credentials and
-    space for the tables. Without URL, the cluster names its archive, which must then hold all that the cluster has
-    uploaded. Exit code 1 if anything is damaged or missing.
+    space for the tables. It must reach the archive's record. Without URL, the cluster names its archive, and the
+    restore must also reach every entry that the cluster had committed when the command began. Exit code 1 if anything
+    is damaged or missing. A success is noted in the archive, for `backup status` and the metrics.
 
     \b
     Examples:
       holdfast backup verify
+      holdfast backup verify --every 24h
       holdfast backup verify s3://backups/holdfast --all
     """
+    once = partial(_verify, url, address, timeout_s, every_object=every_object, as_json=as_json)
+    if every_s is None:
+        once()
+        return
+    if every_s < 1:
+        raise CommandFailed("--every must be at least 1s", USAGE)
+    while True:
+        due = time.monotonic() + every_s
+        try:
+            once()
+        except CommandFailed as failure:
+            if failure.exit_code == USAGE:
+                raise
+            failure.show()
+        time.sleep(max(0.0, due - time.monotonic()))
+
+
+def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bool, as_json: bool) -> None:
+    from holdfast_cluster.backup.object_store import BackupError
+    from holdfast_cluster.backup.record import add_verification, read_contents
     from holdfast_cluster.backup.verification import bad_objects, missing_end
     from holdfast_cluster.cli.common.output import Progress
     from holdfast_cluster.cli.node.restore import find_archive, print_groups, reporting_errors, result_document, try_out
 
-    uploaded = {}
+    started_ms = now_ms()
+    live: list[admin_pb2.BackupGroup] = []
+    problems: list[str] = []
     if url is None:
         found = _status(address)
-        url, uploaded = found.url, {group.number: group.archived_index for group in found.groups}
+        live = list(found.groups)
+        found, problems = _await_record(found, address, timeout_s)
+        url = found.url
     with reporting_errors(), Progress() as progress:
         archive = find_archive(url)
-        problems = [end for number, index in uploaded.items() if (end := missing_end(archive.group(number), index))]
+        problems += filter(None, (missing_end(archive.group(group.number), group.archived_index) for group in live))
         if every_object:
-            problems += [problem for group in archive.groups() for problem in bad_objects(group, progress.show)]
+            groups = map(archive.group, read_contents(archive).groups)
+            problems += [problem for group in groups for problem in bad_objects(group, progress.show)]
         try:
             restored = try_out(archive, None, progress.show)
         except CommandFailed as failure:
             raise CommandFailed(
                 "\n".join([*(p for p in problems if p not in failure.message), failure.message])
             ) from None
+    problems += [
+        f"{group.name} was restored up to entry {index:,}, but the cluster had committed {group.committed_index:,}"
+        for group in live
+        if (index := restored.reached.get(group.number, 0)) < group.committed_index
+    ]
     if problems := list(dict.fromkeys([*problems, *restored.damaged])):
         raise CommandFailed("\n".join(problems))
+    if restored.complete_until_ms:
+        try:
+            add_verification(archive, started_ms)
+        except BackupError as error:
+            click.echo(printable(f"warning: the cluster won't learn of this verification: {error}"), err=True)
     if as_json:
         print_json(result_document(archive, restored))
         return
     print_groups(restored)
     click.echo(f"{archive.url} can be restored")
+
+
+def _await_record(
+    first: admin_pb2.BackupStatus, address: str, timeout_s: float
+) -> tuple[admin_pb2.BackupStatus, list[str]]:
+    """Wait until the record covers what was committed at the ``first`` status. Return the last status and its problems.
+
+    A flush would be faster, but needs more than the permission to read, and repairs what the verification must find.
+    """
+    deadline, found = time.monotonic() + timeout_s, first
+    if unknown := [f"{group.name}: {group.problem}" for group in first.groups if not group.node]:
+        return first, unknown
+    while not found.problem:
+        pairs = zip(first.groups, found.groups, strict=True)
+        if found.restorable_until_ms and all(now.recorded_index >= then.committed_index for then, now in pairs):
+            return found, []
+        if time.monotonic() >= deadline:
+            return found, [f"the archive's record has not caught up with the cluster within {timeout_s:g} s"]
+        time.sleep(POLL_SECONDS)
+        found = _status(address)
+    return found, [f"the backup is failing: {found.problem}"]
 
 
 def summary(found: admin_pb2.BackupStatus) -> str:
@@ -134,7 +203,7 @@ def summary(found: admin_pb2.BackupStatus) -> str:
     if found.problem:
         return f"FAILING, {format_span(found.lag_ms)} behind: {found.problem}"
     if not found.restorable_from_ms:
-        return f"{found.url}, not restorable until a snapshot is uploaded"
+        return f"{found.url}, not restorable until its first snapshots are uploaded and read back"
     return f"{found.url}, {format_span(found.lag_ms)} behind"
 
 
@@ -149,26 +218,29 @@ def _status(address: str) -> admin_pb2.BackupStatus:
 
 
 def _print_status(found: admin_pb2.BackupStatus) -> None:
-    restorable = "the latest times are not, until every partition and log has a snapshot"
+    restorable = "nothing yet"
     if found.restorable_from_ms:
         restorable = f"from {_time(found.restorable_from_ms + 999)} to {_time(found.restorable_until_ms)}"
     earlier = ""
     if found.oldest_snapshot_ms and found.oldest_snapshot_ms != found.restorable_from_ms:
         earlier = f"from {_time(found.oldest_snapshot_ms + 999)}, except in gaps"
+    verified = _time(found.verified_ms) if found.verified_ms else "never; run `holdfast backup verify`"
     fields = [("archive", found.url), ("restorable", restorable), ("earlier", earlier)]
-    print_fields([*fields, ("lag", format_span(found.lag_ms))])
+    print_fields([*fields, ("lag", format_span(found.lag_ms)), ("verified", verified)])
     rows = [
         [
             group.name,
             group.node,
             f"{group.archived_index:,}",
+            f"{group.recorded_index:,}",
             format_span(group.lag_ms),
             _time(group.newest_snapshot_ms) if group.newest_snapshot_ms else "",
             printable(group.problem),
         ]
         for group in found.groups
     ]
-    print_table(["group", "leader", "uploaded up to>", "lag>", "newest snapshot", "problem"], rows, empty="no groups")
+    columns = ["group", "leader", "uploaded up to>", "restorable up to>", "upload lag>", "newest snapshot", "problem"]
+    print_table(columns, rows, empty="no groups")
 
 
 def _time(time_ms: int) -> str:

@@ -1,7 +1,6 @@
 """``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares.
 
-An *archive* is one cluster's folder in the backup's object store. A *group* is the Raft group of a partition or of a
-public log. A *bookmark* records how far a Kafka subscription has read one Kafka partition.
+A *bookmark* records how far a Kafka subscription has read one Kafka partition.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.backup.archive import Archive, open_store
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import BackupError
+from holdfast_cluster.backup.record import read_contents
 from holdfast_cluster.backup.restore import Restored
 from holdfast_cluster.backup.restore import restore as restore_archive
 from holdfast_cluster.cli.common.durations import WhenType, now_ms
@@ -68,6 +68,11 @@ class _UntilType(WhenType):
     metavar="TIME",
     help="Restore the state at a time like 2026-03-01T12:00:00Z, or a duration ago like 5m. Default: the latest.",
 )
+@click.option(
+    "--allow-incomplete",
+    is_flag=True,
+    help="Restore what there is even if it ends before --until or before the archive's record, and say what it lacks.",
+)
 @click.option("--config", "-c", "config_file", metavar="FILE", help="The new node's TOML file, for its names.")
 @click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
@@ -76,6 +81,7 @@ def restore(
     url: str,
     data_dir: str | None,
     until: datetime | float | None,
+    allow_incomplete: bool,
     config_file: str | None,
     settings: tuple[str, ...],
     as_json: bool,
@@ -85,6 +91,8 @@ def restore(
     Run it only for the node whose name sorts first, with that node's settings. The other nodes start on empty
     directories and receive the data from it. The cluster starts paused, until `holdfast cluster resume`. An interrupted
     restore can be run again. --dry-run restores into a temporary directory (TMPDIR) and deletes it.
+
+    Exit code 1 if the backup does not reach --until, or the time that the archive's record states.
 
     \b
     Examples:
@@ -100,21 +108,23 @@ def restore(
         check_empty(Path(config.node.data_dir))
         show = progress.show if sys.stderr.isatty() or as_json else _progress_lines()
         if is_dry_run():
-            restored = try_out(archive, until_ms, show)
+            restored = try_out(archive, until_ms, show, allow_incomplete=allow_incomplete)
         else:
-            restored = asyncio.run(restore_archive(archive, config, until_ms, show))
+            restored = asyncio.run(restore_archive(archive, config, until_ms, show, allow_incomplete=allow_incomplete))
     if as_json:
         print_json(result_document(archive, restored) | {"data_dir": config.node.data_dir, "dry_run": is_dry_run()})
         return
     for problem in restored.damaged:
-        click.echo(printable(f"warning: {problem}; an older snapshot was used"), err=True)
+        click.echo(printable(f"warning: {problem}; another object stood in for it"), err=True)
     print_groups(restored)
     verb = "would restore" if is_dry_run() else "restored"
     click.echo(f"{verb} {archive.url} into {config.node.data_dir}")
     _print_next_steps(config, restored)
 
 
-def try_out(archive: Archive, until_ms: int | None, progress: Callable[[str], None]) -> Restored:
+def try_out(
+    archive: Archive, until_ms: int | None, progress: Callable[[str], None], *, allow_incomplete: bool = False
+) -> Restored:
     """Restore into a temporary directory, and delete it. Raises CommandFailed."""
     with reporting_errors(), tempfile.TemporaryDirectory(prefix="holdfast-restore-") as directory:
         archived = _archived_settings(archive)
@@ -122,7 +132,7 @@ def try_out(archive: Archive, until_ms: int | None, progress: Callable[[str], No
             node=NodeConfig(data_dir=directory, partitions=archived["node.partitions"]),
             log=LogConfig(public_logs=archived["log.public_logs"], segment_size_bytes=1024 * 1024),
         )
-        return asyncio.run(restore_archive(archive, config, until_ms, progress))
+        return asyncio.run(restore_archive(archive, config, until_ms, progress, allow_incomplete=allow_incomplete))
 
 
 @contextmanager
@@ -159,6 +169,8 @@ def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
         "archive": archive.url,
         "groups": [{"name": group_name(group.number), **asdict(group)} for group in restored.groups],
         "damaged": restored.damaged,
+        "complete_until_ms": restored.complete_until_ms,
+        "missing": restored.missing,
         "running_invocations": restored.running,
         "kafka": [document_of(bookmarks) for bookmarks in restored.bookmarks],
     }
@@ -175,6 +187,12 @@ def print_groups(restored: Restored) -> None:
         for group in restored.groups
     ]
     print_table(["group", "last entry>", "as of", "note"], rows, empty="no groups")
+    for line in restored.missing:
+        click.echo(printable(f"INCOMPLETE: {line}"))
+    if restored.complete_until_ms:
+        click.echo(f"complete up to {format_time(restored.complete_until_ms)}")
+    elif not restored.missing:
+        click.echo("the archive has no record, so the loss of a group's last objects would not show")
 
 
 def _print_next_steps(config: Config, restored: Restored) -> None:
@@ -215,10 +233,8 @@ def _until_ms(until: datetime | float | None) -> int | None:
 
 def _archived_settings(archive: Archive) -> dict[str, int]:
     """Return the settings that the archive determines."""
-    return {
-        "node.partitions": archive.manifest().partitions,
-        "log.public_logs": max(archive.public_logs(), default=-1) + 1,
-    }
+    contents = read_contents(archive)
+    return {"node.partitions": contents.manifest.partitions, "log.public_logs": contents.public_logs}
 
 
 def _check_settings(config: Config, archived: dict[str, int]) -> None:

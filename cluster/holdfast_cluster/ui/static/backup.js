@@ -13,7 +13,7 @@ export default function backup({ load }) {
 		every: 3000,
 		polls: true,
 		load: api.backup,
-		view({ enabled, url, problem, lag_ms, restorable_from_ms: from, restorable_until_ms: until, oldest_snapshot_ms: oldest, groups }) {
+		view({ enabled, url, problem, lag_ms, restorable_from_ms: from, restorable_until_ms: until, oldest_snapshot_ms: oldest, verified_ms: verified, groups }) {
 			if (!enabled) return [head("Backup"), empty("This cluster has no backup", richText("Set `backup.url` on every node to turn the continuous backup on."))];
 			return [
 				head("Backup", h("span.grow"), actionButton("operate", "Back up now…", () => flush().then(load))),
@@ -21,12 +21,13 @@ export default function backup({ load }) {
 					? h("p.note.bad", icon("warning"), `The backup is failing: ${problem}`)
 					: from
 						? h("p.allwell", icon("completed"), "The backup is working.")
-						: warning("Nothing can be restored yet: the first snapshots are being uploaded."),
+						: warning("Nothing can be restored yet: the first snapshots are being uploaded and read back."),
 				facts([
 					["Archive", h("code", url)],
 					from > 0 && ["Restorable", `from ${moment(from + 999)} to ${moment(until)}`],
 					oldest > 0 && oldest < from && ["With gaps", `from ${moment(oldest + 999)}`],
 					["Lag", duration(lag_ms)],
+					["Last verified", verified > 0 ? moment(verified) : quiet("never")],
 					["To prove that a restore works", copy("holdfast backup verify")]
 				]),
 				part("Partitions and logs", grid(["Name", "Uploaded by", "#Last entry", "#Lag", "Newest snapshot", "Problem"], groups.map(groupRow)))
@@ -48,7 +49,7 @@ const groupRow = ({ name, node, archived_index, lag_ms, newest_snapshot_ms, prob
 function flush() {
 	return formDialog({
 		title: "Back up now?",
-		explanation: "Waits until everything that was acknowledged so far is in the store.",
+		explanation: "Waits until everything that was acknowledged so far is in the store, and was read back.",
 		confirm: "Back up",
 		command: () => commandLine("backup", "now"),
 		async submit() {

@@ -544,7 +544,7 @@ Global___HandlerManifest: _TypeAlias = HandlerManifest  # noqa: Y015
 class SessionFlush(_message.Message):
     """frames[i] belongs to the stream stream_ids[i] and holds one or more whole frames in the common framing (framing.py).
     A stream is one attempt of one invocation. The node opens streams with ascending ids, starting at 1; stream 0 is the
-    session itself (Credit frames). Frames of type OPEN, HALF_CLOSE, RESET and CREDIT (below) control the session and
+    session itself. Frames of type OPEN, HALF_CLOSE, RESET and CREDIT (below) control the session and
     never enter a journal.
     """
 
@@ -594,6 +594,8 @@ class Hello(_message.Message):
     PIPELINES_FIELD_NUMBER: _builtins.int
     FINDS_STEPS_FIELD_NUMBER: _builtins.int
     ISOLATES_SUSPECTS_FIELD_NUMBER: _builtins.int
+    INVITATIONS_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
     """1"""
     stream_credit_bytes: _builtins.int
@@ -617,6 +619,12 @@ class Hello(_message.Message):
     """endpoint only: it answers FindSteps"""
     isolates_suspects: _builtins.bool
     """endpoint only: it sends Running"""
+    invitations: _builtins.bool
+    """it understands Waiting, Invite and Capacity"""
+    concurrency: _builtins.int
+    """Endpoint only: the most handlers that it runs at once; 0 if it sets no number. A node that has this many streams
+    open waits for an Invite before it opens another.
+    """
     def __init__(
         self,
         *,
@@ -632,10 +640,12 @@ class Hello(_message.Message):
         pipelines: _builtins.bool = ...,
         finds_steps: _builtins.bool = ...,
         isolates_suspects: _builtins.bool = ...,
+        invitations: _builtins.bool = ...,
+        concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "isolates_suspects", b"isolates_suspects", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "concurrency", b"concurrency", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -672,6 +682,8 @@ class Open(_message.Message):
     CULPRITS_FIELD_NUMBER: _builtins.int
     REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
+    INVITED_FIELD_NUMBER: _builtins.int
+    CONTINUED_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -699,6 +711,7 @@ class Open(_message.Message):
     REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
     From 4 on: the commands for lists; and if step_reports is set, StepStart, StepProgress, StepSettlement, and a
     step's weight and details.
+    From 5 on: HandBack.
     """
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""
@@ -720,6 +733,10 @@ class Open(_message.Message):
     and start no step before CONFIRM arrives. If that stream ends in another way, the node resets this one. The
     endpoint may reset this stream instead of running it; the call then starts in the ordinary way later.
     """
+    invited: _builtins.bool
+    """the endpoint has asked for this attempt with Invite"""
+    continued: _builtins.bool
+    """an earlier request has begun this attempt, so it must not be handed back"""
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -768,10 +785,12 @@ class Open(_message.Message):
         culprits: _abc.Iterable[_builtins.int] | None = ...,
         request_response: _builtins.bool = ...,
         predecessor: _builtins.int = ...,
+        invited: _builtins.bool = ...,
+        continued: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1305,6 +1324,112 @@ class StepReport(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StepReport: _TypeAlias = StepReport  # noqa: Y015
+
+@_typing.final
+class HandBack(_message.Message):
+    """0xFC50, endpoint to node, the last frame of a stream, from Open.features 5 on: the endpoint can't continue the attempt
+    now. None of its steps may be running, hold or request a permit, or have asked to start. The node stores the frames
+    that came before, and queues the attempt again under the same number and at the same place. That is no failure.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """what the endpoint lacks, for operators"""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandBack: _TypeAlias = HandBack  # noqa: Y015
+
+@_typing.final
+class Waiting(_message.Message):
+    """0xFC51, node to endpoint, on stream 0: attempts of this handler wait until the endpoint invites them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    handler: _builtins.str
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        handler: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Waiting: _TypeAlias = Waiting  # noqa: Y015
+
+@_typing.final
+class Invite(_message.Message):
+    """0xFC52, on stream 0. Endpoint to node: open up to `count` of the attempts that wait for these handlers. The node does
+    so at once, and then answers each such frame in order with the number that it has opened, and with those of the
+    handlers for which more wait. For the others it sends Waiting again when it needs to.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    HANDLERS_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    count: _builtins.int
+    @_builtins.property
+    def handlers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        handlers: _abc.Iterable[_builtins.str] | None = ...,
+        count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "handlers", b"handlers", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Invite: _TypeAlias = Invite  # noqa: Y015
+
+@_typing.final
+class Capacity(_message.Message):
+    """0xFC53, endpoint to node, on stream 0, about once a second while it changes. It is only shown to operators."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_FIELD_NUMBER: _builtins.int
+    FREE_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    """the endpoint's concurrency, or else its threads for steps"""
+    free: _builtins.int
+    """the part of that which new attempts could use now"""
+    def __init__(
+        self,
+        *,
+        total: _builtins.int = ...,
+        free: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["free", b"free", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Capacity: _TypeAlias = Capacity  # noqa: Y015
 
 @_typing.final
 class Credit(_message.Message):

@@ -98,6 +98,8 @@ class Limits(msgspec.Struct, frozen=True):
     pipelines: bool = False  # Whether an app understands Open.predecessor.
     finds_steps: bool = False  # Whether an app answers FindSteps.
     isolates_suspects: bool = False  # Whether an app sends Running.
+    invitations: bool = False  # Whether it understands Waiting, Invite and Capacity.
+    concurrency: int = 0  # The most handlers that an app runs at once; 0 if it sets no number.
 
 
 class StreamUser(Protocol):
@@ -342,6 +344,14 @@ class Session(Flow):
         """Whether the peer has announced a drain, or acknowledged ours; see `send_drain`."""
         self.on_drain: Callable[[], None] | None = None
         """Called when `peer_is_draining` becomes true. Without it, a drain is an unexpected frame."""
+        self.announced: set[tuple[str, str]] = set()
+        """At a node: the services and handlers for which it has sent Waiting, and expects an Invite."""
+        self.on_invite: Callable[[ep.Invite], None] | None = None
+        """Called with each Invite. Without it, that is an unexpected frame."""
+        self.on_waiting: Callable[[ep.Waiting], None] | None = None
+        """Likewise for Waiting."""
+        self.peer_capacity: ep.Capacity | None = None
+        """At a node: what the app has last reported."""
         self.piece_bytes_max = PIECE_BYTES_MAX
         self.streams: dict[int, SessionStream] = {}
         self.last_id = 0
@@ -363,6 +373,8 @@ class Session(Flow):
             pipelines=own.pipelines,
             finds_steps=own.finds_steps,
             isolates_suspects=own.isolates_suspects,
+            invitations=own.invitations,
+            concurrency=own.concurrency,
         )
         self._unexpected_logged = False
 
@@ -515,6 +527,8 @@ class Session(Flow):
             hello.pipelines,
             hello.finds_steps,
             hello.isolates_suspects,
+            hello.invitations,
+            hello.concurrency,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)
@@ -546,8 +560,14 @@ class Session(Flow):
                 elif code == MessageType.HALF_CLOSE and self.on_drain is not None and not self.peer_is_draining:
                     self.peer_is_draining = True
                     self.on_drain()
+                elif code == MessageType.INVITE and self.on_invite is not None:
+                    self.on_invite(ep.Invite.FromString(body))
+                elif code == MessageType.WAITING and self.on_waiting is not None:
+                    self.on_waiting(ep.Waiting.FromString(body))
+                elif code == MessageType.CAPACITY:
+                    self.peer_capacity = ep.Capacity.FromString(body)
                 else:
-                    self.on_unexpected_frames(f"a frame of type 0x{code:04x} on stream 0, which carries only Credit")
+                    self.on_unexpected_frames(f"a frame of type 0x{code:04x} on stream 0, which does not carry it")
         except (MalformedFrame, DecodeError) as error:
             raise SessionViolation(f"garbage on stream 0: {error}") from error
         if self._queue:

@@ -83,6 +83,7 @@ from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
+from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
@@ -222,7 +223,10 @@ class Node:
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.log: LogNode | None = None
         self.metadata: Coordination | None = None
-        self.sessions = EndpointSessions(self.name, SessionOptions(Limits(log_level=log_level), tls=tls))
+        self.sessions = EndpointSessions(
+            self.name, SessionOptions(Limits(log_level=log_level, invitations=True), tls=tls)
+        )
+        self._app_capacity = AppCapacity(self.sessions)
         self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
         self.stalled: dict[int, StalledInvocations] = {}
         """The stalled invocations of each partition that this node leads or has led."""
@@ -509,7 +513,7 @@ class Node:
         )
         invoker = Invoker(
             host, self.sessions, lambda: self.deployments.catalog, options, counts=self.attempts,
-            http=self.http_endpoints, spans=self.traces,
+            http=self.http_endpoints, spans=self.traces, capacity=self._app_capacity,
         )  # fmt: skip
         self.invokers[partition] = invoker
         return invoker

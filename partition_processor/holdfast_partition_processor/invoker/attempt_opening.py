@@ -156,6 +156,9 @@ class Opener:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
         if stream.defers_input:
             opening.request_response = True
+            opening.continued = attempt.activity > 0
+        if attempt.is_invited:
+            opening.invited = True
         if predecessor:
             opening.predecessor = predecessor
         if trace is not None:
@@ -242,12 +245,12 @@ def _start_frame(attempt: Attempt, text_id: str, key: str, state: EagerState, no
 def resolve(attempt: Attempt, catalog: Catalog, protocol_max: int) -> ResolvedHandler:
     """Set and return the attempt's handler, and set its protocol version and its pin. Raises CatalogError."""
     row = attempt.invocation
-    resolved = _handler_of(row, catalog)
+    resolved = handler_of(row, catalog)
     attempt.resolve(resolved, choose_version(row, resolved.deployment, protocol_max))
     return resolved
 
 
-def _handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
+def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     """Return the handler that the invocation's next attempt runs. Raises CatalogError."""
     service, handler = row.target.service, row.target.handler
     if not row.deployment:

@@ -1,38 +1,58 @@
-"""The invoker's queue of attempts that wait for a *slot*, one of the places for attempts that may run at once.
+"""One partition's queue of attempts that wait for a slot, or for their app to have capacity.
 
-An attempt that expires or comes under other limits before it is sent is withdrawn.
+::
+
+    add ──▶ its lane waits for a slot ◀──▶ its lane waits at a gate (see `app_capacity`)
+                      └────────────▶ start ◀────────────┘
+
+An attempt that expires, is cancelled or comes under other limits before it is sent is withdrawn.
 
 A free slot goes to the waiting service that holds the fewest, so slow handlers can't crowd out fast ones. Within a
 service, invocations that have already run go first. The others follow by priority and fairness key, because attempts
 whose steps wait for permits hold their slots, and the order of the limit's queue would otherwise be lost here. Within
 one priority and key, the calls of handlers and schedules go before new work from clients.
-
-An *attempt* is one run of a handler, and a *permit* is the right to run under a limit. An invocation's ``flow`` has its
-limits, expiry, priority and *fairness key*, such as a tenant's name; the keys are served round robin.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
+from typing import NamedTuple
 
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.invoker.app_capacity import AppCapacity, Gate, GateKey
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
-from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
+from holdfast_partition_processor.invoker.attempt_opening import handler_of
+from holdfast_partition_processor.invoker.fair_queue import Backlog
 from holdfast_partition_processor.invoker.host import InvokerHost
-from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
+from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
+from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, EXPIRED
 from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
-from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, InvokedBy, WithdrawAttempt
-from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_RESUMED
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, WithdrawAttempt
+from holdfast_proto.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
 """Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""
 
 
+class QueueReading(NamedTuple):
+    """The state of one lane, for operators."""
+
+    service: str
+    handler: str
+    address: str
+    """Of the deployment that would run its attempts now; empty if there is none."""
+    length: int
+    oldest_ms: int
+    """The time since which its oldest attempt is ready."""
+    reason: str
+    """What the app lacks; empty if the lane waits for a slot."""
+
+
 class AttemptQueue:
-    """Starts queued attempts when slots become free.
+    """Starts queued attempts when slots become free, or when their app invites them.
 
     ``attempts`` has all unfinished attempts, and ``slots_held`` the number of slots of each service. ``has_slot``
     returns whether a service may start an attempt. ``withdraw`` abandons an attempt and submits a command.
@@ -41,41 +61,63 @@ class AttemptQueue:
     def __init__(
         self,
         host: InvokerHost,
+        catalog: Callable[[], Catalog],
+        capacity: AppCapacity,
         attempts: Mapping[bytes, Attempt],
         slots_held: Mapping[str, int],
         has_slot: Callable[[str], bool],
-        start: Callable[[Attempt], None],
+        start: Callable[[Attempt, Session | None], None],
         withdraw: Callable[[Attempt, str, FromInvoker], None],
     ) -> None:
-        self.waiting = dict[str, FairQueue[Attempt]]()
-        """The attempts in phase QUEUED, by service in round-robin order. No queue is empty. Attempts that were
-        abandoned meanwhile are skipped when they are next."""
+        self.waiting: dict[str, dict[Lane, None]] = {}
+        """The lanes that wait for a slot, by service in round-robin order. No lane is empty."""
         self.backlogs = defaultdict[str, Backlog](Backlog)
         """By service, the queued attempts that are new work from clients."""
         self.may_expire = False
         """Whether any attempt of this term has had an expiry or a deadline. Until then `expire_unsent` has no work."""
+        self._lanes: dict[LaneKey, Lane] = {}
+        self._gates: dict[Lane, Gate] = {}  # For the lanes that are not in `waiting`.
+        self._order = LaneOrder()
         self._slots_held = slots_held
         self._host = host
+        self._catalog = catalog
+        self._capacity = capacity
         self._attempts = attempts
         self._has_slot = has_slot
         self._start = start
         self._withdraw = withdraw
         self._is_advancing = False
 
-    def add(self, attempt: Attempt) -> None:
-        row = attempt.invocation
-        service, position, is_new = row.target.service, _position(row), _is_new_work(row)
-        if service not in self.waiting:
-            self.waiting[service] = FairQueue()
-        self.waiting[service].add(attempt, *position, preferred=not is_new)
-        if is_new:
-            self.backlogs[service].add(*position)
+    def add(self, attempt: Attempt, *, returns: bool = False) -> None:
+        """Queue an attempt. Call `advance` afterwards."""
+        place, key = attempt.queue(), lane_key(attempt)
+        lane = self._lanes.get(key)
+        if lane is None:
+            lane = self._lanes[key] = Lane(key)
+            self.waiting.setdefault(key.service, {})[lane] = None
+        lane.add(attempt, returns=returns)
+        if place.is_new_work:
+            self.backlogs[key.service].add(place.priority, place.key)
 
-    def remove_from_backlog(self, attempt: Attempt) -> None:
+    def discard(self, attempt: Attempt) -> None:
         """Stop counting a queued attempt, because it starts or is abandoned."""
-        row = attempt.invocation
-        if _is_new_work(row):
-            self.backlogs[row.target.service].remove(*_position(row))
+        lane, place = self._lanes[lane_key(attempt)], attempt.place
+        lane.discard()
+        assert place is not None
+        if place.is_new_work:
+            self.backlogs[lane.key.service].remove(place.priority, place.key)
+        if not lane.length:
+            del self._lanes[lane.key]
+            self._stop_waiting(lane)
+
+    def _stop_waiting(self, lane: Lane) -> None:
+        gate, service = self._gates.pop(lane, None), lane.key.service
+        if gate is not None:
+            self._capacity.leave(gate, lane)
+            return
+        del self.waiting[service][lane]
+        if not self.waiting[service]:
+            del self.waiting[service]
 
     def advance(self) -> None:
         """Start as many attempts as there are slots. One that fails immediately calls this again, which does not
@@ -87,20 +129,70 @@ class AttemptQueue:
         withdrawn = 0
         try:
             while self.waiting and self._has_slot(service := min(self.waiting, key=self._slots_held.__getitem__)):
-                queue = self.waiting.pop(service)
-                attempt = queue.take()
-                if queue:
-                    self.waiting[service] = queue
-                if self._attempts.get(attempt.invocation.id) is not attempt:
-                    continue
-                if not (self.expire(attempt) or self._requeue(attempt)):
-                    self.remove_from_backlog(attempt)
-                    self._start(attempt)
-                elif (withdrawn := withdrawn + 1) == WITHDRAWN_AT_ONCE:
+                lanes = self.waiting[service] = self.waiting.pop(service)
+                lane = self._order.choose(lanes)
+                if service in self._capacity.gates and (gate := self._capacity.find(self.gate_of(lane))) is not None:
+                    self._stop_waiting(lane)
+                    self._gates[lane] = gate
+                    self._capacity.join(gate, lane, self)
+                elif not self._start_first(lane, None) and (withdrawn := withdrawn + 1) == WITHDRAWN_AT_ONCE:
                     asyncio.get_running_loop().call_soon(self.advance)
                     break
         finally:
             self._is_advancing = False
+
+    def _start_first(self, lane: Lane, session: Session | None) -> bool:
+        """Start or withdraw the lane's next attempt. Return whether it was started."""
+        attempt = lane.take()
+        if self.expire(attempt) or self._requeue(attempt):
+            return False
+        self.discard(attempt)
+        self._start(attempt, session)
+        return True
+
+    # ------------------------------------------------------------ LaneOwner
+
+    def gate_of(self, lane: Lane) -> GateKey | None:
+        address = "" if lane.key.follows_loss else self._address(lane)
+        return GateKey(address, lane.key.service, lane.key.handler) if address else None
+
+    def start_next(self, lane: Lane, session: Session | None) -> bool:
+        if self._has_slot(lane.key.service) and self.gate_of(lane) == self._gates[lane].key:
+            return self._start_first(lane, session)
+        self.release(lane)
+        return False
+
+    def release(self, lane: Lane) -> None:
+        self._stop_waiting(lane)
+        self.waiting.setdefault(lane.key.service, {})[lane] = None
+        self.advance()
+
+    def _address(self, lane: Lane) -> str:
+        try:
+            return handler_of(lane.first.invocation, self._catalog()).deployment.address
+        except CatalogError:
+            return ""  # Its attempts fail with this error when they start.
+
+    # ------------------------------------------------------------ for operators
+
+    def readings(self) -> Iterator[QueueReading]:
+        for key, lane in self._lanes.items():
+            reason = self._gates[lane].reason if lane in self._gates else ""
+            yield QueueReading(key.service, key.handler, self._address(lane), lane.length, lane.oldest_ms, reason)
+
+    def app_lacks(self, attempt: Attempt) -> str:
+        """Return what the app of a queued attempt lacks, or nothing if the attempt waits for a slot."""
+        gate = self._gates.get(self._lanes[lane_key(attempt)])
+        return "" if gate is None else gate.reason
+
+    # ------------------------------------------------------------ withdrawing
+
+    def cancel(self, attempt: Attempt) -> None:
+        """End a cancelled invocation at once if no app has begun it. Otherwise its handler has to see the signal."""
+        row = attempt.invocation
+        if not (row.has_reached_app or attempt.follows_loss):
+            failed = AttemptFailed(row.id, row.attempt, CANCELLED, GiveUp(), incarnation=row.incarnation, reached=False)
+            self._withdraw(attempt, "the invocation was cancelled", failed)
 
     def expire(self, attempt: Attempt) -> bool:
         """End the invocation of an attempt that was not sent yet if it is too late to start, and return whether it is.
@@ -132,14 +224,3 @@ class AttemptQueue:
             return False
         self._withdraw(attempt, "its limits have changed", WithdrawAttempt(row.id, row.attempt, row.incarnation))
         return True
-
-
-def _position(row: Invocation) -> tuple[int, str]:
-    """Return the priority and the fairness key by which an invocation is queued."""
-    priority, key = (PRIORITY_DEFAULT, "") if row.flow is None else (row.flow.priority, row.flow.key)
-    return PRIORITY_RESUMED if row.has_reached_app else priority, key
-
-
-def _is_new_work(row: Invocation) -> bool:
-    """Return whether this is the first attempt of an invocation that neither a handler nor a schedule has started."""
-    return row.attempt <= 1 and row.commands <= 1 and row.by not in (InvokedBy.SERVICE, InvokedBy.SCHEDULE)

@@ -52,6 +52,9 @@ class AttemptStream:
         """End the stream after the app has sent Error."""
         self.wire.reset(code, message)
 
+    def end_after_hand_back(self) -> None:
+        self.wire.close()
+
     # ------------------------------------------------------------ to the app
 
     def notifications(self, frames: bytes) -> bytes:
@@ -116,6 +119,9 @@ class OverHttp(AttemptStream):
 
     def end_after_error(self, code: int, message: str) -> None:
         self.wire.close()  # The app has already ended its side.
+
+    def end_after_hand_back(self) -> None:
+        self.wire.reset(0, "")  # With HTTP/1 this closes the connection, so the next may reach another process.
 
 
 class ForRestate(OverHttp):

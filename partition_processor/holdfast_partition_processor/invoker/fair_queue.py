@@ -6,12 +6,16 @@ key, such as a tenant's name, groups the calls that share one place in each roun
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from heapq import heappop, heappush
 from typing import Generic, TypeVar
 
 from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
 
 T = TypeVar("T")
+_Entry = tuple[int, int, int, T]
+"""The two numbers of an item's order, a number that no other entry has, and the item."""
 
 
 class FairQueue(Generic[T]):
@@ -20,51 +24,87 @@ class FairQueue(Generic[T]):
     Lower priorities, and items that are not preferred, get one in `LOW_PRIORITY_INTERVAL` places, so that none starves.
     """
 
-    __slots__ = ("_lanes", "_taken")
+    __slots__ = ("_added", "_groups", "_taken")
 
     def __init__(self) -> None:
-        self._lanes: dict[int, OrderedDict[str, _Lane[T]]] = {}  # By priority and fairness key. No lane is empty.
-        self._taken = 0
+        self._groups: dict[int, OrderedDict[str, _Group[T]]] = {}  # By priority and fairness key. No group is empty.
+        self._added = self._taken = 0
 
     def __bool__(self) -> bool:
-        return bool(self._lanes)
+        return bool(self._groups)
 
-    def add(self, item: T, priority: int, key: str, *, preferred: bool = False) -> None:
-        by_key = self._lanes.get(priority) or self._lanes.setdefault(priority, OrderedDict())
-        lane = by_key.get(key) or by_key.setdefault(key, _Lane())
-        (lane.preferred if preferred else lane.others).append(item)
+    def add(
+        self,
+        item: T,
+        priority: int,
+        key: str,
+        *,
+        preferred: bool = False,
+        order: tuple[int, int] | None = None,
+        has_turn: bool = False,
+    ) -> None:
+        """Add an item behind its equals or, if all items have an ``order``, by that. With ``has_turn``, its key is
+        served next."""
+        self._added += 1
+        first, second = order or (0, self._added)
+        by_key = self._groups.get(priority) or self._groups.setdefault(priority, OrderedDict())
+        group = by_key.get(key) or by_key.setdefault(key, _Group())
+        heappush(group.preferred if preferred else group.others, (first, second, self._added, item))
+        if has_turn:
+            by_key.move_to_end(key, last=False)
+
+    def peek(self) -> T:
+        """Return the item that is next unless a lower one gets its turn. The queue must not be empty."""
+        group = next(iter(self._groups[min(self._groups)].values()))
+        return (group.preferred or group.others)[0][-1]
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether items of the highest priority have fairness keys. The queue must not be empty."""
+        return any(self._groups[min(self._groups)])
+
+    def earliest(self, counts: Callable[[T], bool]) -> T:
+        """Return the item that is first in ``order`` among those that ``counts``. There must be one."""
+
+        def candidates() -> Iterator[_Entry[T]]:
+            for by_key in self._groups.values():
+                for group in by_key.values():
+                    for heap in filter(None, (group.preferred, group.others)):
+                        yield from heap[:1] if counts(heap[0][-1]) else (each for each in heap if counts(each[-1]))
+
+        return min(candidates())[-1]
 
     def take(self) -> T:
         """Remove and return the next item. The queue must not be empty."""
         self._taken += 1
-        priority, *lower = sorted(self._lanes)
+        priority, *lower = sorted(self._groups)
         if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
             priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
-        by_key = self._lanes[priority]
-        key, lane = by_key.popitem(last=False)
-        item = lane.take()
-        if lane.preferred or lane.others:
-            by_key[key] = lane
+        by_key = self._groups[priority]
+        key, group = by_key.popitem(last=False)
+        item = group.take()
+        if group.preferred or group.others:
+            by_key[key] = group
         elif not by_key:
-            del self._lanes[priority]
+            del self._groups[priority]
         return item
 
 
-class _Lane(Generic[T]):
-    """The items of one priority and fairness key."""
+class _Group(Generic[T]):
+    """The items of one priority and fairness key, in two heaps."""
 
     __slots__ = ("_taken", "others", "preferred")
 
     def __init__(self) -> None:
-        self.preferred: deque[T] = deque()
-        self.others: deque[T] = deque()
+        self.preferred: list[_Entry[T]] = []
+        self.others: list[_Entry[T]] = []
         self._taken = 0
 
     def take(self) -> T:
         self._taken += 1
         if self.others and (not self.preferred or self._taken % LOW_PRIORITY_INTERVAL == 0):
-            return self.others.popleft()
-        return self.preferred.popleft()
+            return heappop(self.others)[-1]
+        return heappop(self.preferred)[-1]
 
 
 class Backlog:

@@ -71,9 +71,10 @@ class Received(msgspec.Struct, gc=False):
     is_progress: bool = False  # Whatever the commands are, the retry count restarts from zero.
     outputs: int = 0  # Output commands. They are not progress: an attempt could fail after its Output forever.
     acks: list[bytes] = []  # The frames to send to the endpoint when these frames are stored.
-    ended: bool = False  # No frame may follow. Without `error` or `reset`, the last stored frame ends the attempt.
+    ended: bool = False  # No frame may follow. Unless one of the next three is set, the last stored frame ends it.
     error: pb.ErrorMessage | None = None
     reset: ep.Reset | None = None
+    hand_back: ep.HandBack | None = None
     granted: int = 0  # Bytes of credit that the endpoint granted.
     control_bytes: int = 0  # Bytes that are not stored, so their credit is returned immediately.
     size: int = 0  # Bytes that are stored.
@@ -354,6 +355,8 @@ class FrameReader(msgspec.Struct, eq=False):
             received.parks = True
         elif code == M.ERROR:
             received.error, received.ended = pb.ErrorMessage.FromString(body), True
+        elif code == M.HAND_BACK:
+            received.hand_back, received.ended = ep.HandBack.FromString(body), True
         elif code == M.RESET:
             received.reset, received.ended = ep.Reset.FromString(body), True
         else:

@@ -200,6 +200,11 @@ class StepRetries:
         return stored_bytes - added
 
     @property
+    def final(self) -> Failed | None:
+        """The failure that ends the attempt as soon as no step runs."""
+        return self._final
+
+    @property
     def waiting_steps(self) -> tuple[int, ...]:
         """The failed steps whose retry has not been released."""
         return tuple(sorted(self._not_retried.union(self._stored_at)))

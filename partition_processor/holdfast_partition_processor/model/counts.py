@@ -91,10 +91,11 @@ class HandlerAttempts:
 class AttemptCounts:
     """Counts the attempts of all partitions that a node leads or has led."""
 
-    __slots__ = ("duration", "failures", "handlers", "on_failed", "started")
+    __slots__ = ("duration", "failures", "handed_back", "handlers", "on_failed", "started")
 
     def __init__(self) -> None:
         self.started = 0
+        self.handed_back = 0
         self.duration = LatencyCounts()
         self.failures = dict.fromkeys(FailureClass, 0)
         self.handlers: dict[tuple[str, str], HandlerAttempts] = {}

@@ -72,6 +72,8 @@ ACK_FEATURES = 3
 """From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
 STEP_EXTENSION_FEATURES = 4
 """From this level on, a node can store a step's start, progress, weight and details."""
+HAND_BACK_FEATURES = 5
+"""From this level on, a node queues an attempt again that the app hands back."""
 WITHDRAWAL_FEATURES = 5
 """From this level on, a node accepts `StepStart.withdrawn`."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
@@ -685,6 +687,27 @@ class Attempt:
         if self._steps is not None and self._steps.executing:
             message.waiting_completions[:] = sorted({*message.waiting_completions, *self._steps.awaiting_retry})
         self._end(encode_frame(MessageType.SUSPENSION, message.SerializeToString()))
+
+    @property
+    def is_returnable(self) -> bool:
+        """Whether the node would take the attempt back."""
+        opening = self._opening
+        if opening is None or self._is_speculative:
+            return False
+        return opening.features >= HAND_BACK_FEATURES and not opening.continued
+
+    def hand_back(self, reason: str) -> bool:
+        """End the attempt so that the node queues it again at its place, and return whether that was possible.
+
+        No step may be running, and the handler must be blocked or not have begun. ``reason`` is shown to operators.
+        """
+        if not self.is_returnable:
+            return False
+        if self._steps is not None:
+            self._steps.release_permits()
+        if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.
+            self._end(encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString()))
+        return True
 
     # ---------------------------------------------------------------- the handler has ended
 

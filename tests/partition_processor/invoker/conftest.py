@@ -45,6 +45,7 @@ class RecordingHost:
     """Records submitted commands. While `refuse` is set, `submit` raises it instead."""
 
     submitted: list[Effects | AttemptFailed] = field(default_factory=list)
+    rows: dict[bytes, Invocation] = field(default_factory=dict)
     journals: dict[bytes, bytes] = field(default_factory=dict)
     state: dict[tuple[str, str], list[tuple[bytes, bytes]]] = field(default_factory=dict)
     refuse: LogError | None = None
@@ -70,6 +71,9 @@ class RecordingHost:
 
     def has_other_limits(self, invocation: Invocation) -> bool:
         return False
+
+    def read_invocation(self, invocation_id: bytes) -> Invocation | None:
+        return self.rows.get(invocation_id)
 
     def read_journal(self, invocation_id: bytes, entries: int) -> bytes | None:
         self.journals_read.append(invocation_id)
@@ -163,6 +167,7 @@ class Bench:
         )
 
     def start(self, row: Invocation, journal: bytes | None = None) -> bytes:
+        self.host.rows[row.id] = row
         self.invoker.start(StartAttempt(row, journal))
         return row.id
 

@@ -150,18 +150,20 @@ class Endpoint:
             self.waiting.remove(user)
 
     def _choose(self) -> EndpointProcess | None:
-        """Return the least loaded process that has capacity, if any."""
+        """Return the least loaded process that can take another stream, if any. Those that are full come last."""
         up = self._up
         if len(up) == 1:
             session = up[0].session
             return up[0] if session is not None and session.mux.has_capacity else None
-        best, fewest = None, 0
+        best, lowest = None, (False, 0)
         self._round_robin += 1
         for number in range(len(up)):
             process = up[(self._round_robin + number) % len(up)]
             session = process.session
-            if session is not None and session.mux.has_capacity and (best is None or session.load < fewest):
-                best, fewest = process, session.load
+            if session is not None and session.mux.has_capacity:
+                load = (bool(session.mux.announced), session.load)
+                if best is None or load < lowest:
+                    best, lowest = process, load
         return best
 
     # ------------------------------------------------------------ callbacks from processes

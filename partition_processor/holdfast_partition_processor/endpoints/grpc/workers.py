@@ -264,18 +264,24 @@ class WorkerPool:
     def _choose(self) -> WorkerSession | None:
         """Return the responsive worker with the fewest attempts, or None if no worker can take another.
 
+        A worker that has not taken the attempts that were announced to it is full, and comes last among those.
+
         Recent protocol violations count as attempts. Otherwise a worker that fails each attempt at once would always be
         the least busy, and would use up the retries of invocations that the others can run.
         """
         sessions = self._accepting
         if len(sessions) == 1 and sessions[0].mux.has_capacity:
             return sessions[0]
-        best, lowest = None, (False, 0)
+        best, lowest = None, (False, False, 0)
         self._round_robin += 1
         for number in range(len(sessions)):
             session = sessions[(self._round_robin + number) % len(sessions)]
             if session.mux.has_capacity:
-                load = (session.is_stalled, len(session.mux.streams) + session.mux.violations)
+                load = (
+                    session.is_stalled,
+                    bool(session.mux.announced),
+                    len(session.mux.streams) + session.mux.violations,
+                )
                 if best is None or load < lowest:
                     best, lowest = session, load
             elif session.mux.exhausted and not session.mux.streams:

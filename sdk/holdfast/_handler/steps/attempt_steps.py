@@ -331,6 +331,12 @@ class AttemptSteps:
             self._owner.send_limit_request(step, acquire=False)
             self._request_next_permit(step)
 
+    def release_permits(self) -> None:
+        """Give up all permits and requests for them, because the attempt is about to be handed back."""
+        self._unrequested = None
+        for step in sorted(self.executing, key=_COMPLETION_ID):
+            self._release_permit(step)
+
     def _must_wait(self, step: Step) -> bool:
         """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
         others = [each for each in self.executing if each.completion_id in step.after]

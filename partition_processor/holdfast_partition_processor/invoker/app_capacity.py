@@ -1,0 +1,177 @@
+"""Keeps attempts on the node while their app is full. All partitions that the node leads share this object.
+
+Attempts are sent without asking until an app hands one back. From then on its handler has a *gate* at that address,
+where its lanes wait until they are empty::
+
+    node                                    each process of the app
+    Waiting(handler) ─────────────────────▶ remembers the node, and serves the waiting ones in turn
+                     ◀───────────────────── Invite(handlers, count), when it has capacity
+    up to count attempts, Invite(answer) ─▶ forgets the node if nothing waits there any more
+
+An invitation is used at once or not at all, so an idle node never holds capacity that another one needs.
+
+An HTTP endpoint can't invite. It gets the next attempt when one of its attempts ends, and at intervals further ones,
+whose number doubles until it hands one back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from holdfast_partition_processor.invoker.host import Sessions
+from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
+from holdfast_proto.session import Session
+
+POLL_SECONDS = 0.1
+"""The interval at which gates look for new processes, and for a new latest deployment."""
+PROBE_SECONDS = 2 * HAND_BACK_SECONDS
+"""The pause after a probe of an HTTP endpoint, in which a full one hands the attempt back."""
+STARTED_AT_ONCE = 1_024
+"""Most attempts that one invitation or probe starts, because that delays everything else on the event loop."""
+
+
+class GateKey(NamedTuple):
+    address: str
+    service: str
+    handler: str
+
+
+class LaneOwner(Protocol):
+    """The queue of one partition."""
+
+    def gate_of(self, lane: Lane) -> GateKey | None:
+        """Return where the lane's attempts would be sent now, or None if the catalog lacks their handler."""
+
+    def start_next(self, lane: Lane, session: Session | None) -> bool:
+        """Start the lane's next attempt, on ``session`` if one is given. Return False if none was started; the lane
+        then has left its gate, or has become shorter."""
+
+    def release(self, lane: Lane) -> None:
+        """Let the lane wait for slots alone, because it has left its gate."""
+
+
+class Gate:
+    """The lanes that wait for an app's capacity to run one handler."""
+
+    def __init__(self, key: GateKey, is_http: bool) -> None:
+        self.key = key
+        self.is_http = is_http
+        self.reason = ""
+        """What the app last said that it lacks."""
+        self.lanes: dict[Lane, LaneOwner] = {}
+        self.probe_at = 0.0  # For an HTTP endpoint: the loop time of the next probe, and its number of attempts.
+        self.probe_size = 1
+
+
+class AppCapacity:
+    """The gates of one node."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self.gates: dict[str, dict[GateKey, Gate]] = {}
+        """By service. No service without a gate is listed."""
+        self._sessions = sessions
+        self._order = LaneOrder()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def find(self, key: GateKey | None) -> Gate | None:
+        return None if key is None or key.service not in self.gates else self.gates[key.service].get(key)
+
+    def close_gate(self, key: GateKey, reason: str, *, is_http: bool, pause_seconds: float = 0.0) -> None:
+        """Record that the app is full. An HTTP endpoint is not probed for ``pause_seconds``."""
+        loop = asyncio.get_running_loop()
+        gate = self.find(key)
+        if gate is None:
+            gate = self.gates.setdefault(key.service, {})[key] = Gate(key, is_http)
+        gate.reason = reason
+        gate.probe_at, gate.probe_size = loop.time() + max(pause_seconds, HAND_BACK_SECONDS), 1
+        if self._timer is None:
+            self._timer = loop.call_later(POLL_SECONDS, self._poll)
+
+    def join(self, gate: Gate, lane: Lane, owner: LaneOwner) -> None:
+        gate.lanes[lane] = owner
+        if not gate.is_http:
+            self._announce(gate, self._sessions.connected(gate.key.address)[0])
+
+    def leave(self, gate: Gate, lane: Lane) -> None:
+        del gate.lanes[lane]
+        if not gate.lanes:
+            self._remove(gate)
+
+    def ended(self, key: GateKey) -> None:
+        """Give an HTTP endpoint the next attempt, because one has ended there."""
+        gate = self.find(key)
+        if gate is not None and gate.is_http:
+            self._start([gate], 1, None)
+
+    def _remove(self, gate: Gate) -> None:
+        if self.find(gate.key) is gate:
+            del self.gates[gate.key.service][gate.key]
+            if not self.gates[gate.key.service]:
+                del self.gates[gate.key.service]
+
+    def _announce(self, gate: Gate, sessions: Iterable[Session]) -> None:
+        """Tell the processes that don't know it yet that attempts wait for them."""
+        address, service, handler = gate.key
+        for session in sessions:
+            if session.peer.invitations and session.has_capacity and (service, handler) not in session.announced:
+                session.announced.add((service, handler))
+                session.on_invite = partial(self._on_invite, address, session)
+                waiting = ep.Waiting(service=service, handler=handler)
+                session.put(0, encode_frame(MessageType.WAITING, waiting.SerializeToString()))
+
+    def _on_invite(self, address: str, session: Session, invite: ep.Invite) -> None:
+        service, wanted = invite.service, 0 if session.peer_is_draining else min(invite.count, STARTED_AT_ONCE)
+        found = (self.find(GateKey(address, service, handler)) for handler in set(invite.handlers))
+        gates = sorted((gate for gate in found if gate is not None), key=lambda gate: gate.key)
+        count = self._start(gates, wanted, session)
+        waiting = [gate.key.handler for gate in gates if gate.lanes] if count else []
+        session.announced.difference_update((service, each) for each in invite.handlers if each not in waiting)
+        answer = ep.Invite(service=service, handlers=waiting, count=count)
+        session.put(0, encode_frame(MessageType.INVITE, answer.SerializeToString()))
+
+    def _start(self, gates: list[Gate], wanted: int, session: Session | None) -> int:
+        """Start up to ``wanted`` of the attempts that wait at ``gates``, and return their number."""
+        count = 0
+        for _ in range(STARTED_AT_ONCE):
+            lanes = {lane: owner for gate in gates for lane, owner in gate.lanes.items()}
+            if count == wanted or not lanes or (session is not None and not session.has_capacity):
+                break
+            lane = self._order.choose(lanes)
+            count += lanes[lane].start_next(lane, session)
+        return count
+
+    def _poll(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(POLL_SECONDS, self._poll)
+        for gate in [gate for gates in self.gates.values() for gate in gates.values()]:
+            self._release(gate, [lane for lane, owner in gate.lanes.items() if owner.gate_of(lane) != gate.key])
+            if not gate.lanes:
+                self._remove(gate)
+            elif not gate.is_http:
+                self._check_sessions(gate)
+            elif loop.time() >= gate.probe_at:
+                size = gate.probe_size
+                gate.probe_at, gate.probe_size = loop.time() + PROBE_SECONDS, min(2 * size, STARTED_AT_ONCE)
+                self._start([gate], size, None)
+        if not self.gates:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check_sessions(self, gate: Gate) -> None:
+        """Announce the gate to new processes. Remove it if invitations won't come, or not from all processes."""
+        sessions, _ = self._sessions.connected(gate.key.address)
+        if sessions and all(each.peer.invitations and not each.exhausted for each in sessions):
+            self._announce(gate, sessions)
+        else:
+            self._remove(gate)
+            self._release(gate, list(gate.lanes))
+
+    def _release(self, gate: Gate, lanes: list[Lane]) -> None:
+        for lane in lanes:
+            if lane in gate.lanes:  # Starting the attempts of one lane may empty another.
+                gate.lanes[lane].release(lane)

@@ -1,0 +1,110 @@
+"""The queued attempts of one handler in one partition, and the order in which several such *lanes* are served.
+
+Attempts wait by handler, so that a handler for which the app has no capacity holds up no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from holdfast_partition_processor.invoker.attempt import QUEUED, Attempt
+from holdfast_partition_processor.invoker.fair_queue import FairQueue
+from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
+
+
+class LaneKey(NamedTuple):
+    service: str
+    handler: str
+    deployment: str
+    """The deployment to which its invocations are pinned, or empty."""
+    follows_loss: bool
+    """Whether an app may still run their steps. They are sent even to a full app, which may be that one."""
+
+
+def lane_key(attempt: Attempt) -> LaneKey:
+    row = attempt.invocation
+    return LaneKey(row.target.service, row.target.handler, row.deployment, attempt.follows_loss)
+
+
+def _is_queued(attempt: Attempt) -> bool:
+    return attempt.phase is QUEUED
+
+
+class Lane:
+    """Attempts in the order in which they start. One that is abandoned stays in memory until it is next."""
+
+    __slots__ = ("_queue", "key", "length", "served_turn")
+
+    def __init__(self, key: LaneKey) -> None:
+        self.key = key
+        self.length = 0
+        self.served_turn = 0
+        """When `LaneOrder` last chose it."""
+        self._queue = FairQueue[Attempt]()
+
+    def add(self, attempt: Attempt, *, returns: bool) -> None:
+        """Add an attempt at its place. One that ``returns`` has been taken before, and gets its turn back."""
+        place = attempt.place
+        assert place is not None
+        order = (place.ready_ms, attempt.sequence)
+        self._queue.add(
+            attempt, place.priority, place.key, preferred=not place.is_new_work, order=order, has_turn=returns
+        )
+        self.length += 1
+
+    def discard(self) -> None:
+        """Stop counting an attempt that was taken or abandoned."""
+        self.length -= 1
+
+    def take(self) -> Attempt:
+        """Return the next attempt, for which `discard` must follow. The lane must not be empty."""
+        while not _is_queued(attempt := self._queue.take()):
+            continue
+        return attempt
+
+    @property
+    def first(self) -> Attempt:
+        """The attempt that is next by priority. It may have been abandoned."""
+        return self._queue.peek()
+
+    @property
+    def has_fairness_keys(self) -> bool:
+        return self._queue.has_keys
+
+    @property
+    def oldest_ms(self) -> int:
+        """The time since which the oldest attempt is ready. The lane must not be empty."""
+        place = self._queue.earliest(_is_queued).place
+        assert place is not None
+        return place.ready_ms
+
+
+class LaneOrder:
+    """Chooses among lanes as if they were one `FairQueue`: by priority, and then the oldest attempt.
+
+    Lanes with fairness keys take turns instead, because a key's turn comes only when its lane is served. One choice in
+    `LOW_PRIORITY_INTERVAL` goes to the lane that has waited longest, so that none starves.
+    """
+
+    def __init__(self) -> None:
+        self._turn = 0
+
+    def choose(self, lanes: Collection[Lane]) -> Lane:
+        if len(lanes) == 1:
+            return next(iter(lanes))
+        self._turn += 1
+        if self._turn % LOW_PRIORITY_INTERVAL == 0:
+            chosen = min(lanes, key=lambda lane: lane.served_turn)
+        elif any(lane.has_fairness_keys for lane in lanes):
+            chosen = min(lanes, key=lambda lane: (_rank(lane)[0], lane.served_turn))
+        else:
+            chosen = min(lanes, key=_rank)
+        chosen.served_turn = self._turn
+        return chosen
+
+
+def _rank(lane: Lane) -> tuple[int, bool, int, int]:
+    attempt = lane.first
+    assert attempt.place is not None
+    return attempt.place.priority, attempt.place.is_new_work, attempt.place.ready_ms, attempt.sequence

@@ -553,6 +553,11 @@ class SessionFlush(_message.Message):
     STREAM_IDS_FIELD_NUMBER: _builtins.int
     FRAMES_FIELD_NUMBER: _builtins.int
     HELLO_FIELD_NUMBER: _builtins.int
+    SILENCE_MS_FIELD_NUMBER: _builtins.int
+    silence_ms: _builtins.int
+    """Endpoint only: from now on, it may send nothing for this long after any message, because a step with that much of
+    its timeout left may keep the process from running anything else. 0 ends that. Earlier releases ignore it.
+    """
     @_builtins.property
     def stream_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -567,12 +572,15 @@ class SessionFlush(_message.Message):
         stream_ids: _abc.Iterable[_builtins.int] | None = ...,
         frames: _abc.Iterable[_builtins.bytes] | None = ...,
         hello: Global___Hello | None = ...,
+        silence_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "hello", b"hello", "silence_ms", b"silence_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["frames", b"frames", "hello", b"hello", "stream_ids", b"stream_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "frames", b"frames", "hello", b"hello", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__silence_ms: _TypeAlias = _typing.Literal["silence_ms"]  # noqa: Y015
+    _WhichOneofArgType__silence_ms: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__silence_ms) -> _WhichOneofReturnType__silence_ms | None: ...
 
 Global___SessionFlush: _TypeAlias = SessionFlush  # noqa: Y015
 

@@ -72,6 +72,10 @@ OVERDRAFT_BYTES_MAX = 2 * FRAME_BYTES_MAX
 """How far a peer may exceed its credit: by its last piece, which is at most one message."""
 CREDIT_BYTES_MAX = 1 << 62
 """The cap on a credit balance, in case a peer grants absurd amounts."""
+HELD_UP_SECONDS_MIN = 2.0
+"""An app that has announced a silence sends a message each second while it can, so it is held up after this long."""
+SILENCE_GRACE_SECONDS = 5.0
+"""How much longer than announced a silence may last, so that the app can report the step's timeout itself."""
 PROTOCOL_VIOLATION = 571
 UNKNOWN_STREAM = 404
 
@@ -377,6 +381,31 @@ class Session(Flow):
             concurrency=own.concurrency,
         )
         self._unexpected_logged = False
+        self._own_silence_ms: int | None = None  # An announcement that waits for `take`.
+        self._peer_silence_ms = 0  # The peer's latest announcement.
+        self._silent_seconds = 0.0  # The time since the peer's last message, as far as `count_silence` has seen it.
+
+    # ------------------------------------------------------------ silence
+
+    def announce_silence(self, milliseconds: int) -> None:
+        """As an app, send `SessionFlush.silence_ms` now, with all pending frames. It may be unable to do so later."""
+        self._own_silence_ms = milliseconds
+        self.flush_now()
+
+    def count_silence(self, seconds: float) -> None:
+        """Record a tick of the owner's timer. Unlike a clock, ticks don't blame the peer for a stall of this end."""
+        self._silent_seconds += seconds
+
+    @property
+    def may_be_silent(self) -> bool:
+        """Whether the peer has announced a silence, and has not exceeded it."""
+        allowed = self._peer_silence_ms / 1000
+        return allowed > 0 and self._silent_seconds < allowed + SILENCE_GRACE_SECONDS
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether the peer is silent now, as it has announced."""
+        return self._silent_seconds > HELD_UP_SECONDS_MIN and self.may_be_silent
 
     # ------------------------------------------------------------ streams
 
@@ -453,9 +482,10 @@ class Session(Flow):
     def take(self) -> bytes | None:
         """Return the next message to send, or None if nothing is pending."""
         ids, frames, hello = self._ids, self._frames, self._hello
-        if not ids and hello is None:
+        silence_ms = self._own_silence_ms
+        if not ids and hello is None and silence_ms is None:
             return None
-        self._hello = None
+        self._hello = self._own_silence_ms = None
         size = sum(map(len, frames))
         if size > FLUSH_BYTES_MAX:
             size = count = 0
@@ -469,9 +499,9 @@ class Session(Flow):
             ids, frames = ids[:count], frames[:count]
         else:
             self._ids, self._frames = [], []
-        if hello is None and size > JOINED_PIECE_BYTES * len(ids):
+        if hello is None and silence_ms is None and size > JOINED_PIECE_BYTES * len(ids):
             return _join_flush(ids, frames)
-        return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello).SerializeToString()
+        return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms).SerializeToString()
 
     # ------------------------------------------------------------ incoming
 
@@ -479,6 +509,7 @@ class Session(Flow):
         """Dispatch a received message to its streams. Raises SessionViolation."""
         ids: Sequence[int]
         frames: Sequence[bytes]
+        self._silent_seconds = 0.0
         if len(data) > UNCOPIED_BYTES and self.ready and (split := _split_flush(data)) is not None:
             ids, frames = split
         else:
@@ -488,6 +519,8 @@ class Session(Flow):
                 raise SessionViolation(f"{len(data)} bytes that are not a SessionFlush: {error}") from error
             if not self.ready:
                 self._take_hello(flush)
+            if flush.HasField("silence_ms"):
+                self._peer_silence_ms = flush.silence_ms
             ids, frames = flush.stream_ids[:], flush.frames[:]  # Each pass over a repeated field would copy it.
         if len(ids) != len(frames):
             raise SessionViolation(f"a flush has {len(ids)} stream ids for {len(frames)} pieces of frames")

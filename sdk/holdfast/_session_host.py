@@ -43,6 +43,7 @@ class SessionHost(ABC):
         self._servers: list[asyncio.AbstractServer] = []
         self._draining = False
         _HOSTS.add(self)
+        environment.steps.stalls.watch(self._announce_silence)
 
     @property
     def attempts(self) -> int:
@@ -66,6 +67,7 @@ class SessionHost(ABC):
         # Polling is simpler than an event per session, because sessions come and go.
         while self.attempts and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(IDLE_POLL_SECONDS)
+        self._environment.steps.stalls.close()
         for server in self._servers:
             server.close()
         for session, call in list(self._sessions.items()):
@@ -79,6 +81,10 @@ class SessionHost(ABC):
             await asyncio.sleep(IDLE_POLL_SECONDS)
         for connection in list(self._connections):
             connection.abort("this endpoint was shut down")
+
+    def _announce_silence(self, milliseconds: int) -> None:
+        for session in list(self._sessions):
+            session.announce_silence(milliseconds)
 
     @abstractmethod
     def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:

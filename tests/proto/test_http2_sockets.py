@@ -95,6 +95,18 @@ async def test_keepalive_aborts_a_silent_connection():
     server.close()
 
 
+async def test_keepalive_waits_for_a_peer_as_long_as_it_may_be_silent():
+    kept, answers = [], [True, True, False]
+    server = await asyncio.start_server(lambda reader, writer: kept.append(writer), "127.0.0.1", 0)
+    client = await connect("127.0.0.1", server.sockets[0].getsockname()[1], keepalive_s=0.02, keepalive_timeout_s=0.02)
+    client.may_be_silent = lambda: answers.pop(0)
+    with pytest.raises(Exception, match="silent"):
+        await asyncio.wait_for(ask(client, b"x"), 5)
+    assert answers == []
+    kept[0].close()
+    server.close()
+
+
 async def test_keepalive_counts_from_the_last_received_bytes():
     timers, now = [], 0.0
     transport = Mock(get_extra_info=lambda _: None, is_closing=lambda: False)

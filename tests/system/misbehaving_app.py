@@ -7,6 +7,7 @@ The app and the test share a directory, since counts must survive the app's proc
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import time
 from pathlib import Path
@@ -112,6 +113,17 @@ async def two_steps(ctx: Context, name: str) -> list[int]:
 misbehaving.handler(two_steps)
 frozen.handler(two_steps)
 frozen.handler(name="two_steps_patiently", abort_timeout=60)(two_steps)
+
+
+def hold_the_gil(name: str) -> int:
+    run = count_run(name)
+    ctypes.PyDLL(None).sleep(6)  # Unlike CDLL, it does not release the GIL.
+    return run
+
+
+@frozen.handler
+async def solve(ctx: Context, name: str) -> int:
+    return await ctx.step(timeout="1h")(hold_the_gil, name)
 
 
 # ---------------------------------------------------------------- handlers with mistakes

@@ -80,6 +80,12 @@ def test_a_pause_shorter_than_the_abort_timeout_repeats_nothing(running: Site, a
     assert running.invocation(invocation).last_failure == ""
 
 
+def test_a_step_that_holds_the_gil_is_left_alone_while_its_timeout_runs(running: Site, app) -> None:
+    invocation = start_step(running, "/frozen/solve", "step")
+    assert running.result(invocation) == 1
+    assert running.invocation(invocation).last_failure == ""
+
+
 def test_a_pause_of_the_node_does_not_count_towards_the_timeouts_of_an_attempt(running: Site, app) -> None:
     invocation = start_step(running, "/frozen/two_steps", "step")
     os.kill(running.node.pid, signal.SIGSTOP)

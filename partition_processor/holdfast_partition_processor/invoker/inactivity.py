@@ -66,6 +66,9 @@ class InactivityMonitor:
         if attempt.stored_bytes < attempt.submitted_bytes or (attempt.is_parked and not attempt.must_suspend):
             attempt.excuse_silence(self.now_ms)  # The endpoint is waiting for the node.
             return
+        if attempt.session is not None and attempt.session.is_held_up and not attempt.must_suspend:
+            attempt.excuse_silence(self.now_ms)  # A step keeps its process from sending heartbeats.
+            return
         settings = attempt.resolved.settings
         quiet_ms = self.now_ms - attempt.quiet_since_ms
         if attempt.half_closed:

@@ -6,7 +6,7 @@ log does not record which process that is, so all processes of the app are asked
     FindSteps to each session ──▶ one has the steps ──▶ the attempt is opened there
                               └─▶ none has, or the time is up ──▶ the attempt is opened like any other
 
-An *attempt* is one run of a handler, and a *session* is the connection with one process.
+The time is not up while a process that has not answered may be silent; see `Session.may_be_silent`.
 """
 
 from __future__ import annotations
@@ -109,6 +109,8 @@ class StepSearches:
                 search.asked.add(session)
                 search.answers_due_at = now + ANSWER_SECONDS_MAX
                 session.open(_Question(self, search))
+        if any(question.stream.session.may_be_silent for question in search.unanswered):
+            return  # A step keeps that process from answering, and it may be one of this invocation.
         awaits_answers = bool(search.unanswered) and now < search.answers_due_at
         if now >= search.ends_at or not (awaits_answers or (search.waits_for_sessions and are_more_expected)):
             self._end(search, partial(self._sessions.open, search.address))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from typing import cast
 
@@ -18,6 +19,12 @@ READ_YIELD_BYTES = 128 * 1024
 """After a read of this size, reading pauses for one loop iteration. Otherwise uvloop reads up to about 8 MB from one
 peer before it runs anything else.
 """
+
+
+def limit_unacknowledged_time(sock: socket.socket, seconds: float) -> None:
+    """Make the kernel end a TCP connection whose peer's machine is gone. Only Linux can; elsewhere it takes minutes."""
+    if sys.platform == "linux" and sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
 
 
 class Http2Protocol(asyncio.Protocol):
@@ -42,6 +49,8 @@ class Http2Protocol(asyncio.Protocol):
         self.connection = Connection(self.wake, on_request, settings)
         self.on_closed: Callable[[], None] = lambda: None
         """Called when the transport is lost, after the streams have been notified."""
+        self.may_be_silent: Callable[[], bool] = lambda: False
+        """Whether to wait for a peer that does not answer a ping, as long as its machine acknowledges the bytes."""
         self._keepalive_s = keepalive_s
         self._keepalive_timeout_s = keepalive_timeout_s
         self._last_received_at = self._loop.time()  # The time of the last received bytes.
@@ -131,7 +140,7 @@ class Http2Protocol(asyncio.Protocol):
     # ------------------------------------------------------------ keepalive
 
     def _check_keepalive(self, pinged_at: float = 0.0) -> None:
-        if self._last_received_at < pinged_at:
+        if self._last_received_at < pinged_at and not self.may_be_silent():
             self.abort(f"the peer was silent for {self._keepalive_s + self._keepalive_timeout_s:g} s")
             return
         now, due = self._loop.time(), self._last_received_at + self._keepalive_s

@@ -119,3 +119,15 @@ async def test_a_withdrawn_attempt_is_not_opened():
     search.searches.withdraw(ADDRESS, search)
     await asyncio.sleep(2 * step_search.POLL_SECONDS)
     assert (search.went_to, [process.node.streams for process in search.processes]) == ([], [{}, {}])
+
+
+async def test_the_search_waits_for_a_process_whose_step_keeps_it_from_answering(monkeypatch):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0)
+    monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 0)
+    holder = Process()
+    holder.announce_silence(60_000)
+    holder.exchange()
+    search = Search(Process(), holder)
+    await asyncio.sleep(2 * step_search.POLL_SECONDS)
+    holder.answer(has_steps=True)
+    assert search.went_to == [holder.node]

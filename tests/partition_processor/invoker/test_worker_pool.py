@@ -104,3 +104,16 @@ async def test_a_broadcast_reaches_later_sessions_but_not_the_skipped_worker(poo
     connect(pool, "a")
     later, _ = connect(pool, "c")
     assert reached == [other.mux, later.mux]
+
+
+@pytest.mark.parametrize(("announced_ms", "ticks"), [([100_000], 53), ([100_000, 0], 20), ([1_000], 20)])
+async def test_a_worker_keeps_its_session_for_the_silence_that_it_has_announced(pool, announced_ms, ticks):
+    session, app = connect(pool, "solver")
+    for milliseconds in announced_ms:
+        app.announce_silence(milliseconds)
+        session.receive(app.take())
+    for _ in range(ticks):
+        assert session.ended is None
+        session._timer.cancel()
+        session._tick()
+    assert session.ended is not None

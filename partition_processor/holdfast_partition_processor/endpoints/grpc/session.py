@@ -14,18 +14,21 @@ import msgspec
 
 from holdfast_partition_processor.endpoints.address import (
     KEEPALIVE_MS,
+    KEEPALIVE_TIMEOUT_MS,
     MakeTls,
     ProcessAddress,
     connect,
     describe_os_error,
 )
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
+from holdfast_proto.http2.protocol import limit_unacknowledged_time
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
 
 UNAVAILABLE = 503
+SILENCE_TICK_SECONDS = 1.0
 CLOSE_TIMEOUT_SECONDS = 1.0
 """How long an endpoint gets to read our final frames before the connection is aborted."""
 PROXY_ADVICE = (
@@ -62,6 +65,7 @@ class EndpointSession:
         self._loop = asyncio.get_running_loop()
         self._idle_timeout_s = options.idle_timeout_s
         self._idle_timer: asyncio.TimerHandle | None = None
+        self._silence_timer: asyncio.TimerHandle | None = None
         self._on_end: Callable[[EndpointSession, str], None] | None = None
         self._disconnected = asyncio.Event()
         self.started_at = self._loop.time()
@@ -127,6 +131,10 @@ class EndpointSession:
         self._call.on_message, self._call.on_end = self._receive, self._ended
         protocol.on_closed = self._disconnected.set
         protocol.connection.on_capacity = self._check_goaway
+        protocol.may_be_silent = lambda: self.mux.may_be_silent
+        if protocol.socket is not None:
+            limit_unacknowledged_time(protocol.socket, (KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS) / 1000)
+        self._silence_timer = self._loop.call_later(SILENCE_TICK_SECONDS, self._count_silence)
         self._idle_timer = self._loop.call_later(self._idle_timeout_s, self._check_idle, 0)
         if self._call.stream.closed:
             self._loop.call_soon(self._lost, "it ended immediately")
@@ -137,8 +145,9 @@ class EndpointSession:
         on_end, self._on_end = self._on_end, None
         if on_end is None:
             return
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        for timer in (self._idle_timer, self._silence_timer):
+            if timer is not None:
+                timer.cancel()
         self._call.cancel()
         self._call.protocol.close()
         self.mux.fail(UNAVAILABLE, message)
@@ -178,6 +187,10 @@ class EndpointSession:
             self.mux.on_capacity = self._check_goaway  # The endpoint no longer needs this callback.
             if not self.load:
                 self.end(f"endpoint {self.address} closes its connection")
+
+    def _count_silence(self) -> None:
+        self.mux.count_silence(SILENCE_TICK_SECONDS)
+        self._silence_timer = self._loop.call_later(SILENCE_TICK_SECONDS, self._count_silence)
 
     def _check_idle(self, last_id_before: int) -> None:
         if not self.load and self.mux.last_id == last_id_before:

@@ -35,7 +35,7 @@ STALLED_TICKS = 3
 Silence is counted in ticks of a timer, so that a stall of this node is not blamed on its workers.
 """
 LOST_TICKS = 20
-"""A worker that is silent for this many heartbeat intervals loses its session."""
+"""A worker that is silent for this many heartbeat intervals loses its session, unless it has announced that."""
 HEARTBEAT_TICKS = 5
 """The node sends a message this often, because proxies end silent requests."""
 BROADCASTS_MAX = 1_000
@@ -111,8 +111,9 @@ class WorkerSession:
     def _tick(self) -> None:
         self._ticks += 1
         self._silent_ticks += 1
-        if self._silent_ticks >= LOST_TICKS:
-            self.end(f"it was silent for {LOST_TICKS * HEARTBEAT_SECONDS:g} s", logging.WARNING)
+        self.mux.count_silence(HEARTBEAT_SECONDS)
+        if self._silent_ticks >= LOST_TICKS and not self.mux.may_be_silent:
+            self.end(f"it was silent for {self._silent_ticks * HEARTBEAT_SECONDS:g} s", logging.WARNING)
             return
         if self._ticks % HEARTBEAT_TICKS == 0:
             self.mux.violations //= 2

@@ -19,12 +19,15 @@ from functools import partial
 from typing import Protocol
 
 from holdfast._handler.invocation import Invocation
+from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import CANCELLED, RUNNING, Cancellable, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
 
 logger = SdkLogger()
 
+ADOPTION_MS_MIN = 10_000
+"""The time that steps get to be adopted, however long their process was frozen."""
 RESULT_KEPT_MS = 600_000
 """How long the results of detached steps are kept. Unlike a running step, a result can't duplicate any work."""
 INVOCATIONS_MAX = 10_000
@@ -33,6 +36,8 @@ INVOCATIONS_MAX = 10_000
 
 class _Executor(Protocol):
     """The part of `StepExecutor` that detached steps need."""
+
+    stalls: Stalls
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable: ...
 
@@ -75,7 +80,9 @@ class DetachedSteps:
             self.stop(next(iter(self._entries)))
         for step in steps:
             step.detach()
-        timer = self._executor.call_later(DETACHED_STEP_MS, partial(self._expire, invocation.id))
+        # A node may have given the attempt up when a stall began, and after this time no longer says so.
+        delay_ms = max(ADOPTION_MS_MIN, DETACHED_STEP_MS - self._executor.stalls.recent_stall_ms())
+        timer = self._executor.call_later(delay_ms, partial(self._expire, invocation.id))
         self._entries[invocation.id] = _Entry(invocation, steps, timer)
         if self._is_closed:
             self.stop(invocation.id)

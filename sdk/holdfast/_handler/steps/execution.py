@@ -28,6 +28,7 @@ from typing import Any, Protocol
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources, needed_by
+from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import AWAITING_START, CANCELLED, Step, StepDone
 from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
 from holdfast.errors import UsageError
@@ -69,6 +70,7 @@ class Facilities(Protocol):
     loop: asyncio.AbstractEventLoop
     threads: WorkerThreads
     limits: LocalLimits
+    stalls: Stalls
     resources: OpenResources
     abandoned: AbandonedThreads
 
@@ -171,6 +173,9 @@ class Execution:
 
     def permit_start(self) -> None:
         step, facilities, job = self._step, self._facilities, self._reserved
+        if delay := facilities.stalls.delay_seconds():
+            facilities.loop.call_later(delay, self._permit_start_late)
+            return
         if step.phase is AWAITING_START and step.is_settled:
             self.refuse_start(NotBegun())
             return
@@ -180,6 +185,14 @@ class Execution:
             return
         self._reserved, self._call = None, _ThreadCall(job)
         facilities.threads.run(job, partial(self._call.run, step, self._context, step.kwargs, None), self._returned)
+
+    def _permit_start_late(self) -> None:
+        if self._step.phase is CANCELLED:
+            return
+        if self._step.is_settled:
+            self.refuse_start(NotBegun())
+        else:
+            self.permit_start()
 
     def refuse_start(self, error: BaseException) -> None:
         self._release_thread()
@@ -297,13 +310,18 @@ class GuardedExecution(Execution):
                 await self._reserve_thread()
             self._ask()
             refusal = await self._decision
+            while delay := facilities.stalls.delay_seconds():  # noqa: ASYNC110
+                await asyncio.sleep(delay)
             if refusal is not None or step.is_settled:
                 raise refusal or NotBegun()
             step.begin(facilities.now_ms())
+            if step.policy.timeout_seconds is not None:
+                facilities.stalls.expect(self, step.policy.timeout_seconds)
             return await self._within_timeout(proceed)
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
         finally:
+            facilities.stalls.forget(self)
             self._release_thread()
 
     async def _reserve_thread(self) -> Job:

@@ -12,6 +12,7 @@ from holdfast._handler.steps.detached import DetachedSteps
 from holdfast._handler.steps.execution import Execution, GuardedExecution
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources
+from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.threads import WorkerThreads
 from holdfast_proto.framing import FRAME_BYTES_MAX
@@ -40,6 +41,7 @@ class StepExecutor:
         self.result_bytes_max = result_bytes_max
         self.loop = loop
         self.threads = threads
+        self.stalls = Stalls(loop)
         self.limits = LocalLimits()
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None

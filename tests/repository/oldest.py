@@ -7,7 +7,8 @@ from tests.repository.sources import ROOT
 
 
 def oldest() -> list[str]:
-    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    dependencies = project["dependencies"] + project["optional-dependencies"]["backup"]
     return [re.sub(r"^([\w-]+)>=([\w.]+)[^;]*", r"\1==\2", dependency) for dependency in dependencies]
 
 

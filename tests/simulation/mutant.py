@@ -18,6 +18,14 @@ class World:
 
 
 @dataclass(frozen=True)
+class Backups:
+    """Detection by simulations with a backup and restores."""
+
+    seeds: int = 30
+    seed: int = 0
+
+
+@dataclass(frozen=True)
 class Core:
     """Detection by random runs of the Raft core alone."""
 
@@ -38,7 +46,7 @@ class Tests:
     where: str
 
 
-Finder = World | Core | Transcripts | Tests
+Finder = World | Backups | Core | Transcripts | Tests
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,8 @@ class Mutant:
     module: str
     changes: tuple[tuple[str, str], ...]
     finder: Finder = field(default=Core())
+    together_with: Mutant | None = None
+    """A bug in another module that is injected too."""
 
 
 def mutant(name: str, bug: str, module: str, old: str, new: str, finder: Finder | None = None) -> Mutant:

@@ -5,7 +5,8 @@ Detecting them is the acceptance test of the simulation: a simulation that finds
 
 from __future__ import annotations
 
+from tests.simulation.backup_mutants import BACKUP_MUTANTS
 from tests.simulation.log_mutants import LOG_MUTANTS
 from tests.simulation.processor_mutants import PROCESSOR_MUTANTS
 
-MUTANTS = LOG_MUTANTS + PROCESSOR_MUTANTS
+MUTANTS = LOG_MUTANTS + PROCESSOR_MUTANTS + BACKUP_MUTANTS

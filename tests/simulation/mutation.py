@@ -1,6 +1,6 @@
 """Injects one bug into this process and tries to detect it: ``python -m tests.simulation.mutation MUTANT``.
 
-The source of one module is changed as it is imported; no file is modified. The exit code is 0 if the bug was detected
+The source of a module is changed as it is imported; no file is modified. The exit code is 0 if the bug was detected
 and 1 if it survived. Without an argument, the program prints the table of mutants for docs/simulation.md.
 """
 
@@ -16,7 +16,7 @@ from types import CodeType, ModuleType
 
 import pytest
 
-from tests.simulation.mutant import Core, Finder, Mutant, Tests, Transcripts, World
+from tests.simulation.mutant import Backups, Core, Finder, Mutant, Tests, Transcripts, World
 from tests.simulation.mutants import MUTANTS
 
 SURVIVED = 1
@@ -69,6 +69,8 @@ def find(finder: Finder) -> str | None:
     match finder:
         case World():
             return find_by_world(finder)
+        case Backups():
+            return find_by_backups(finder)
         case Core():
             return find_by_core(finder)
         case Transcripts():
@@ -86,6 +88,18 @@ def find_by_world(finder: World) -> str | None:
         verdict = run(draw_plan(seed, finder.steps, focus))
         if not verdict.ok:
             return f"world, seed {seed} of {finder.seed}: {verdict.rule}: {verdict.what[:200]}"
+    return None
+
+
+def find_by_backups(finder: Backups) -> str | None:
+    from holdfast_log.simulation.history import Violation
+    from tests.simulation.backup.run import run
+
+    for seed in range(finder.seed, finder.seed + finder.seeds):
+        try:
+            run(seed)
+        except Violation as violation:
+            return f"backups, seed {seed}: {violation.rule}: {violation.what[:300]}"
     return None
 
 
@@ -125,6 +139,8 @@ def describe_finder(finder: Finder) -> str:
     match finder:
         case World(nodes=nodes):
             return f"`holdfast simulate`, {'one node' if nodes == (1,) else 'several nodes'}"
+        case Backups():
+            return "simulated backups"
         case Core():
             return "random runs of the Raft core"
         case Transcripts():
@@ -153,9 +169,9 @@ def find_by_tests(finder: Tests) -> str | None:
 
 def main(name: str) -> int:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
-    injected = inject(mutant)
+    injected = [inject(each) for each in (mutant, mutant.together_with) if each is not None]
     found = find(mutant.finder)
-    assert injected.applied, f"{mutant.module} was never imported"
+    assert all(each.applied for each in injected), f"{mutant.module} was never imported"
     print(f"{name}: {f'found by {found}' if found else 'survived'}")
     return 0 if found else SURVIVED
 

@@ -18,6 +18,23 @@ PIPELINING = Tests("tests/sdk/testing/test_pipelining.py")
 HOT_KEY = World(nodes=(1,), steps=40, hot_key_share=1.0)
 
 PROCESSOR_MUTANTS = (
+    # ------------------------------------------------------------ rates and restricted tokens
+    mutant(
+        "refund-from-the-newest-slot",
+        "a step's unused weight is refunded from the newest slot of a rate instead of its own",
+        f"{PROCESSOR}.machine.limits.rate",
+        "    counted = dict(state.starts).get(slot_ms, 0) if",
+        "    slot_ms = state.starts[-1][0] if state.starts else 0\n    counted = dict(state.starts).get(slot_ms, 0) if",
+        Tests("tests/partition_processor/machine/test_rate.py"),
+    ),
+    mutant(
+        "hidden-filters-reach-partitions",
+        "partitions evaluate a restricted token's filters on hidden columns",
+        "holdfast_cluster.sql.visibility",
+        "        kept = tuple(item for item in filters if item.column not in masks)\n",
+        "        kept = filters\n",
+        Tests("tests/cluster/sql/test_visibility.py"),
+    ),
     # ------------------------------------------------------------ pipelined calls
     mutant(
         "speculation-always-counts",
@@ -88,8 +105,8 @@ PROCESSOR_MUTANTS = (
         "message-applied-twice",
         "a duplicate of a message from another partition is applied again",
         f"{PROCESSOR}.machine.delivery",
-        '    if command.sequence <= (context.storage.get(t.DEDUP, b"", source) or 0):\n        return\n',
-        "",
+        "        return\n    context.queue.append(command.message)\n",
+        "        pass\n    context.queue.append(command.message)\n",
         STATE_MACHINE,
     ),
     mutant(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -108,6 +108,9 @@ class NodeComponents:
         )
         self.log.on_fatal = resources.failed
 
+        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        """Closes the parts that `SimulatedNode.on_boot` has added."""
+
         self._counts = AttemptCounts()
         self.processors = [self._processor(number) for number in range(settings.partitions)]
         group = WatchedLog(self.log.group(LOG_GROUP), resources.on_entries(LOG_GROUP))
@@ -127,6 +130,8 @@ class NodeComponents:
 
     async def close(self) -> None:
         """Shut the components down gracefully."""
+        for close in self.before_close:
+            await close()
         self.public_log.close()
         for processor in self.processors:
             await processor.close()

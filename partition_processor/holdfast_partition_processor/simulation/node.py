@@ -97,12 +97,18 @@ class SimulatedNode:
         self.refused: BaseException | None = None
         """The error with which the node refused to start."""
 
+        self.courier_ms = env.settings.network_ms
+        """The mean delay of this node's messages to other partitions, which have connections of their own."""
+
         self.process: Process | None = None
         self.components: NodeComponents | None = None
         """The components of the running process; None while the node is down."""
 
         self.on_exit: Callable[[float], None] = lambda down_seconds: None
         """Called when the process has ended, with the seconds until it should be restarted."""
+
+        self.on_boot: Callable[[NodeComponents], None] = lambda components: None
+        """Called in each new process before its components start. It may add parts that live in higher packages."""
 
         self._endpoint = endpoint
         self._catalog = catalog
@@ -187,6 +193,7 @@ class SimulatedNode:
         if components.log.wal.torn_bytes:
             self._env.milestones.reach("torn tail at restart")
         self.components = components
+        self.on_boot(components)
         components.start()
 
     def _resources(self, process: Process, disk: ProcessDisk) -> NodeResources:
@@ -200,7 +207,7 @@ class SimulatedNode:
             self._endpoint.sessions(process),
             self._catalog,
             SimulatedCourier(process, self._find_leader, self._courier_delay),
-            SteadyClock(self._wall_ms, lambda: process.now() * 1000),
+            SteadyClock(self.wall_ms, lambda: process.now() * 1000),
             lambda group: partial(self._on_entries, group),
             self._failed,
         )
@@ -317,7 +324,7 @@ class SimulatedNode:
 
     # ------------------------------------------------------------ simulated clocks and latencies
 
-    def _wall_ms(self) -> int:
+    def wall_ms(self) -> int:
         return self._env.now_ms() + self.wall_offset_ms
 
     def _job_seconds(self, worker: str) -> float:
@@ -327,7 +334,7 @@ class SimulatedNode:
         return settings.disk_ms * fraction / 500 + (self.slow_seconds if worker == "wal" else 0.0)
 
     def _courier_delay(self) -> float:
-        return self._env.settings.network_ms * self._courier_rng.random() / 500
+        return self.courier_ms * self._courier_rng.random() / 500
 
     def _on_point(self, point: str) -> None:
         """Count that the process has reached a named crash point, and crash it if a fault from `arm` is due."""

@@ -65,6 +65,11 @@ def is_over(row: Schedule) -> bool:
     return not (row.wake_ms or row.running or row.waiting)
 
 
+def planned_runs_started(row: Schedule) -> int:
+    """Return the number of started runs, but at most one for each due time, so that a runaway schedule is stuck."""
+    return min(row.started, max(row.spec.end_ms - row.created_ms, 0) // row.spec.every_ms + 1)
+
+
 def check_runs(partitions: list[t.Storage], milestones: Milestones) -> None:
     """Check, at rest, that each due time of each schedule had one run or was counted as skipped.
 

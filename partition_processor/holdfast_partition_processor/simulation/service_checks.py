@@ -54,7 +54,7 @@ from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_partition_processor.simulation.client import EDIT_REQUEST, SIMULATED
 from holdfast_partition_processor.simulation.handler_run import STATE_KEY
 from holdfast_partition_processor.simulation.program import COUNTER, GREETER, QUIET, decode_output
-from holdfast_partition_processor.simulation.schedules import check_runs, is_over
+from holdfast_partition_processor.simulation.schedules import check_runs, is_over, planned_runs_started
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, split_frames
@@ -290,6 +290,11 @@ class ServiceChecks:
                 if not is_over(schedule):
                     left.append(f"schedule {schedule.spec.name}")
         return left
+
+    def scheduled_runs(self) -> int:
+        """Return how many runs the schedules have started; see `planned_runs_started`."""
+        rows = (row for reference in self._references for _, row in reference.storage.scan(t.SCHEDULES, b""))
+        return sum(map(planned_runs_started, rows))
 
     def check_at_rest(self) -> None:
         """Check the tables and the schedules' runs, once all work has finished."""

@@ -24,7 +24,7 @@ from holdfast_partition_processor.simulation.plan import Crash, Fault, Plan, Res
 from holdfast_partition_processor.simulation.workload import Workload
 
 QUIET_SECONDS_MAX = 120.0
-"""The time after the storm within which all work must finish."""
+"""The time within which all work must finish: after the storm, or after the last run of a schedule that outlasts it."""
 
 POLL_INTERVAL_SECONDS = 0.01
 """How often the end condition is evaluated, which costs more than most events."""
@@ -147,8 +147,10 @@ class World:
 
     def _until(self, condition: Callable[[], bool], when: str) -> None:
         """Advance time until ``condition`` holds. Otherwise raise a "stuck" violation that quotes ``when``."""
-        end = self.time.now() + QUIET_SECONDS_MAX
+        end, runs = self.time.now() + QUIET_SECONDS_MAX, self.env.services.scheduled_runs()
         while not condition():
+            if (started := self.env.services.scheduled_runs()) > runs:
+                end, runs = self.time.now() + QUIET_SECONDS_MAX, started
             next_poll = self.time.now() + POLL_INTERVAL_SECONDS
             while self.time.now() < next_poll:
                 if self.time.now() > end or not self.time.step():

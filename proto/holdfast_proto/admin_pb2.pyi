@@ -4578,8 +4578,11 @@ class SyncKafkaBookmarksRequest(_message.Message):
     SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     subscription: _builtins.str
     """The subscription's name as a source."""
+    history: _builtins.int
+    """That of the last response. If the cluster has another one now, nothing is stored."""
     @_builtins.property
     def initial(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]:
         """Stored only by the first request for the subscription."""
@@ -4594,12 +4597,15 @@ class SyncKafkaBookmarksRequest(_message.Message):
         subscription: _builtins.str = ...,
         initial: _abc.Iterable[Global___KafkaBookmark] | None = ...,
         changed: _abc.Iterable[Global___KafkaBookmark] | None = ...,
+        history: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_history", b"_history", "history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "initial", b"initial", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history", b"_history", "changed", b"changed", "history", b"history", "initial", b"initial", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__history: _TypeAlias = _typing.Literal["history"]  # noqa: Y015
+    _WhichOneofArgType__history: _TypeAlias = _typing.Literal["_history", b"_history"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__history) -> _WhichOneofReturnType__history | None: ...
 
 Global___SyncKafkaBookmarksRequest: _TypeAlias = SyncKafkaBookmarksRequest  # noqa: Y015
 
@@ -4609,7 +4615,10 @@ class KafkaBookmarks(_message.Message):
 
     SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     BOOKMARKS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     subscription: _builtins.str
+    history: _builtins.int
+    """Changes when the cluster is restored or recovered."""
     @_builtins.property
     def bookmarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]: ...
     def __init__(
@@ -4617,10 +4626,11 @@ class KafkaBookmarks(_message.Message):
         *,
         subscription: _builtins.str = ...,
         bookmarks: _abc.Iterable[Global___KafkaBookmark] | None = ...,
+        history: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "history", b"history", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4639,6 +4649,7 @@ class KafkaBookmark(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     sequence: _builtins.str
@@ -4649,6 +4660,8 @@ class KafkaBookmark(_message.Message):
     """Reading has not started: the offset was the partition's end when the subscription began."""
     diverged: _builtins.bool
     """The log was found to be truncated before the offset."""
+    restored: _builtins.bool
+    """It dates from before a restore or a recovery, which may have lost the records after it."""
     @_builtins.property
     def last(self) -> Global___KafkaRecordDigest:
         """The last record that was fetched, if there is one."""
@@ -4663,10 +4676,11 @@ class KafkaBookmark(_message.Message):
         last: Global___KafkaRecordDigest | None = ...,
         initial: _builtins.bool = ...,
         diverged: _builtins.bool = ...,
+        restored: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "restored", b"restored", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

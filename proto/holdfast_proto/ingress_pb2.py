@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from holdfast_proto import protocol_pb2 as holdfast__proto_dot_protocol__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1choldfast_proto/ingress.proto\x12\x13holdfast.ingress.v1\x1a\x1dholdfast_proto/protocol.proto\"D\n\x06Target\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x10\n\x03key\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x06\n\x04_key\"\x86\x02\n\rInvokeRequest\x12+\n\x06target\x18\x01 \x01(\x0b\x32\x1b.holdfast.ingress.v1.Target\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12@\n\x07headers\x18\x03 \x03(\x0b\x32/.holdfast.ingress.v1.InvokeRequest.HeadersEntry\x12\x1c\n\x0fidempotency_key\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x16\n\x0e\x63orrelation_id\x18\x05 \x01(\x04\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_idempotency_key\"\xbe\x01\n\x0eInvokeResponse\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12\x30\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x1d.holdfast.protocol.v1.FailureH\x00\x12\x16\n\x0e\x63orrelation_id\x18\x04 \x01(\x04\x12\x30\n\x05\x65rror\x18\x05 \x01(\x0b\x32!.holdfast.ingress.v1.IngressErrorB\x08\n\x06result\"J\n\x0cIngressError\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x1b\n\x13retry_after_seconds\x18\x03 \x01(\r\"C\n\x0bInvokeBatch\x12\x34\n\x08requests\x18\x01 \x03(\x0b\x32\".holdfast.ingress.v1.InvokeRequest\"M\n\x13InvokeBatchResponse\x12\x36\n\tresponses\x18\x01 \x03(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\"S\n\x0bIngestBatch\x12\x10\n\x08producer\x18\x01 \x01(\t\x12\x32\n\x07records\x18\x02 \x03(\x0b\x32!.holdfast.ingress.v1.IngestRecord\"\x93\x02\n\x0cIngestRecord\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12+\n\x06target\x18\x02 \x01(\x0b\x32\x1b.holdfast.ingress.v1.Target\x12\x0c\n\x04\x62ody\x18\x03 \x01(\x0c\x12?\n\x07headers\x18\x04 \x03(\x0b\x32..holdfast.ingress.v1.IngestRecord.HeadersEntry\x12\x1c\n\x0fidempotency_key\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x15\n\rexecute_at_ms\x18\x06 \x01(\x04\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_idempotency_key\"\x1b\n\tIngestAck\x12\x0e\n\x06offset\x18\x01 \x01(\x04\"k\n\x0bSendRequest\x12\x33\n\x07request\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.InvokeRequest\x12\x10\n\x08\x64\x65lay_ms\x18\x02 \x01(\x04\x12\x15\n\rexecute_at_ms\x18\x03 \x01(\x04\"]\n\x0cSendResponse\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x1b\n\x13previously_accepted\x18\x02 \x01(\x08\x12\x19\n\x11\x65xecution_time_ms\x18\x03 \x01(\x04\"\xb9\x01\n\rAttachRequest\x12\x17\n\rinvocation_id\x18\x01 \x01(\tH\x00\x12K\n\x12idempotent_request\x18\x02 \x01(\x0b\x32-.holdfast.protocol.v1.IdempotentRequestTargetH\x00\x12\x38\n\x08workflow\x18\x03 \x01(\x0b\x32$.holdfast.protocol.v1.WorkflowTargetH\x00\x42\x08\n\x06target\"V\n\x0eOutputResponse\x12\r\n\x05ready\x18\x01 \x01(\x08\x12\x35\n\x08response\x18\x02 \x01(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\"W\n\rStreamRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"r\n\x0bStreamBatch\x12.\n\x05parts\x18\x01 \x03(\x0b\x32\x1f.holdfast.ingress.v1.StreamPart\x12\x33\n\x06result\x18\x02 \x01(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\":\n\nStreamPart\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05items\x18\x03 \x03(\x0c\"x\n\x10StreamUrlRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x1a\n\rexpires_in_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x10\n\x0e_expires_in_ms\"=\n\tStreamUrl\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x15\n\rexpires_at_ms\x18\x03 \x01(\x04\">\n\x17ResolveAwakeableRequest\x12\x14\n\x0c\x61wakeable_id\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"?\n\x16RejectAwakeableRequest\x12\x14\n\x0c\x61wakeable_id\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb5\x01\n\rSignalRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x05value\x18\x03 \x01(\x0cH\x00\x12\x11\n\x07\x66\x61ilure\x18\x04 \x01(\tH\x00\x12\x1c\n\x0fidempotency_key\x18\x05 \x01(\tH\x01\x88\x01\x01\x42\x08\n\x06resultB\x12\n\x10_idempotency_key\"\x14\n\x12\x43ompletionResponse2\xae\x08\n\x07Ingress\x12Q\n\x06Invoke\x12\".holdfast.ingress.v1.InvokeRequest\x1a#.holdfast.ingress.v1.InvokeResponse\x12^\n\x0cInvokeStream\x12 .holdfast.ingress.v1.InvokeBatch\x1a(.holdfast.ingress.v1.InvokeBatchResponse(\x01\x30\x01\x12K\n\x04Send\x12 .holdfast.ingress.v1.SendRequest\x1a!.holdfast.ingress.v1.SendResponse\x12N\n\x06Ingest\x12 .holdfast.ingress.v1.IngestBatch\x1a\x1e.holdfast.ingress.v1.IngestAck(\x01\x30\x01\x12Q\n\x06\x41ttach\x12\".holdfast.ingress.v1.AttachRequest\x1a#.holdfast.ingress.v1.InvokeResponse\x12T\n\tGetOutput\x12\".holdfast.ingress.v1.AttachRequest\x1a#.holdfast.ingress.v1.OutputResponse\x12P\n\x06Stream\x12\".holdfast.ingress.v1.StreamRequest\x1a .holdfast.ingress.v1.StreamBatch0\x01\x12V\n\rSignStreamUrl\x12%.holdfast.ingress.v1.StreamUrlRequest\x1a\x1e.holdfast.ingress.v1.StreamUrl\x12i\n\x10ResolveAwakeable\x12,.holdfast.ingress.v1.ResolveAwakeableRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12g\n\x0fRejectAwakeable\x12+.holdfast.ingress.v1.RejectAwakeableRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12U\n\x06Signal\x12\".holdfast.ingress.v1.SignalRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12U\n\x06\x43\x61ncel\x12\".holdfast.ingress.v1.AttachRequest\x1a\'.holdfast.ingress.v1.CompletionResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1choldfast_proto/ingress.proto\x12\x13holdfast.ingress.v1\x1a\x1dholdfast_proto/protocol.proto\"D\n\x06Target\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x10\n\x03key\x18\x03 \x01(\tH\x00\x88\x01\x01\x42\x06\n\x04_key\"\x86\x02\n\rInvokeRequest\x12+\n\x06target\x18\x01 \x01(\x0b\x32\x1b.holdfast.ingress.v1.Target\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12@\n\x07headers\x18\x03 \x03(\x0b\x32/.holdfast.ingress.v1.InvokeRequest.HeadersEntry\x12\x1c\n\x0fidempotency_key\x18\x04 \x01(\tH\x00\x88\x01\x01\x12\x16\n\x0e\x63orrelation_id\x18\x05 \x01(\x04\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_idempotency_key\"\xbe\x01\n\x0eInvokeResponse\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12\x30\n\x07\x66\x61ilure\x18\x03 \x01(\x0b\x32\x1d.holdfast.protocol.v1.FailureH\x00\x12\x16\n\x0e\x63orrelation_id\x18\x04 \x01(\x04\x12\x30\n\x05\x65rror\x18\x05 \x01(\x0b\x32!.holdfast.ingress.v1.IngressErrorB\x08\n\x06result\"J\n\x0cIngressError\x12\x0c\n\x04\x63ode\x18\x01 \x01(\r\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x1b\n\x13retry_after_seconds\x18\x03 \x01(\r\"C\n\x0bInvokeBatch\x12\x34\n\x08requests\x18\x01 \x03(\x0b\x32\".holdfast.ingress.v1.InvokeRequest\"M\n\x13InvokeBatchResponse\x12\x36\n\tresponses\x18\x01 \x03(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\"d\n\x0bIngestBatch\x12\x10\n\x08producer\x18\x01 \x01(\t\x12\x32\n\x07records\x18\x02 \x03(\x0b\x32!.holdfast.ingress.v1.IngestRecord\x12\x0f\n\x07history\x18\x03 \x01(\t\"\x93\x02\n\x0cIngestRecord\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12+\n\x06target\x18\x02 \x01(\x0b\x32\x1b.holdfast.ingress.v1.Target\x12\x0c\n\x04\x62ody\x18\x03 \x01(\x0c\x12?\n\x07headers\x18\x04 \x03(\x0b\x32..holdfast.ingress.v1.IngestRecord.HeadersEntry\x12\x1c\n\x0fidempotency_key\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x15\n\rexecute_at_ms\x18\x06 \x01(\x04\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x12\n\x10_idempotency_key\",\n\tIngestAck\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0f\n\x07history\x18\x02 \x01(\t\"k\n\x0bSendRequest\x12\x33\n\x07request\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.InvokeRequest\x12\x10\n\x08\x64\x65lay_ms\x18\x02 \x01(\x04\x12\x15\n\rexecute_at_ms\x18\x03 \x01(\x04\"]\n\x0cSendResponse\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x1b\n\x13previously_accepted\x18\x02 \x01(\x08\x12\x19\n\x11\x65xecution_time_ms\x18\x03 \x01(\x04\"\xb9\x01\n\rAttachRequest\x12\x17\n\rinvocation_id\x18\x01 \x01(\tH\x00\x12K\n\x12idempotent_request\x18\x02 \x01(\x0b\x32-.holdfast.protocol.v1.IdempotentRequestTargetH\x00\x12\x38\n\x08workflow\x18\x03 \x01(\x0b\x32$.holdfast.protocol.v1.WorkflowTargetH\x00\x42\x08\n\x06target\"V\n\x0eOutputResponse\x12\r\n\x05ready\x18\x01 \x01(\x08\x12\x35\n\x08response\x18\x02 \x01(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\"W\n\rStreamRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x0e\n\x06offset\x18\x02 \x01(\x04\"r\n\x0bStreamBatch\x12.\n\x05parts\x18\x01 \x03(\x0b\x32\x1f.holdfast.ingress.v1.StreamPart\x12\x33\n\x06result\x18\x02 \x01(\x0b\x32#.holdfast.ingress.v1.InvokeResponse\":\n\nStreamPart\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05items\x18\x03 \x03(\x0c\"x\n\x10StreamUrlRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x1a\n\rexpires_in_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x10\n\x0e_expires_in_ms\"=\n\tStreamUrl\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x15\n\rexpires_at_ms\x18\x03 \x01(\x04\">\n\x17ResolveAwakeableRequest\x12\x14\n\x0c\x61wakeable_id\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"?\n\x16RejectAwakeableRequest\x12\x14\n\x0c\x61wakeable_id\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb5\x01\n\rSignalRequest\x12\x36\n\ninvocation\x18\x01 \x01(\x0b\x32\".holdfast.ingress.v1.AttachRequest\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x05value\x18\x03 \x01(\x0cH\x00\x12\x11\n\x07\x66\x61ilure\x18\x04 \x01(\tH\x00\x12\x1c\n\x0fidempotency_key\x18\x05 \x01(\tH\x01\x88\x01\x01\x42\x08\n\x06resultB\x12\n\x10_idempotency_key\"\x14\n\x12\x43ompletionResponse2\xae\x08\n\x07Ingress\x12Q\n\x06Invoke\x12\".holdfast.ingress.v1.InvokeRequest\x1a#.holdfast.ingress.v1.InvokeResponse\x12^\n\x0cInvokeStream\x12 .holdfast.ingress.v1.InvokeBatch\x1a(.holdfast.ingress.v1.InvokeBatchResponse(\x01\x30\x01\x12K\n\x04Send\x12 .holdfast.ingress.v1.SendRequest\x1a!.holdfast.ingress.v1.SendResponse\x12N\n\x06Ingest\x12 .holdfast.ingress.v1.IngestBatch\x1a\x1e.holdfast.ingress.v1.IngestAck(\x01\x30\x01\x12Q\n\x06\x41ttach\x12\".holdfast.ingress.v1.AttachRequest\x1a#.holdfast.ingress.v1.InvokeResponse\x12T\n\tGetOutput\x12\".holdfast.ingress.v1.AttachRequest\x1a#.holdfast.ingress.v1.OutputResponse\x12P\n\x06Stream\x12\".holdfast.ingress.v1.StreamRequest\x1a .holdfast.ingress.v1.StreamBatch0\x01\x12V\n\rSignStreamUrl\x12%.holdfast.ingress.v1.StreamUrlRequest\x1a\x1e.holdfast.ingress.v1.StreamUrl\x12i\n\x10ResolveAwakeable\x12,.holdfast.ingress.v1.ResolveAwakeableRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12g\n\x0fRejectAwakeable\x12+.holdfast.ingress.v1.RejectAwakeableRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12U\n\x06Signal\x12\".holdfast.ingress.v1.SignalRequest\x1a\'.holdfast.ingress.v1.CompletionResponse\x12U\n\x06\x43\x61ncel\x12\".holdfast.ingress.v1.AttachRequest\x1a\'.holdfast.ingress.v1.CompletionResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -51,39 +51,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INVOKEBATCHRESPONSE']._serialized_start=757
   _globals['_INVOKEBATCHRESPONSE']._serialized_end=834
   _globals['_INGESTBATCH']._serialized_start=836
-  _globals['_INGESTBATCH']._serialized_end=919
-  _globals['_INGESTRECORD']._serialized_start=922
-  _globals['_INGESTRECORD']._serialized_end=1197
+  _globals['_INGESTBATCH']._serialized_end=936
+  _globals['_INGESTRECORD']._serialized_start=939
+  _globals['_INGESTRECORD']._serialized_end=1214
   _globals['_INGESTRECORD_HEADERSENTRY']._serialized_start=351
   _globals['_INGESTRECORD_HEADERSENTRY']._serialized_end=397
-  _globals['_INGESTACK']._serialized_start=1199
-  _globals['_INGESTACK']._serialized_end=1226
-  _globals['_SENDREQUEST']._serialized_start=1228
-  _globals['_SENDREQUEST']._serialized_end=1335
-  _globals['_SENDRESPONSE']._serialized_start=1337
-  _globals['_SENDRESPONSE']._serialized_end=1430
-  _globals['_ATTACHREQUEST']._serialized_start=1433
-  _globals['_ATTACHREQUEST']._serialized_end=1618
-  _globals['_OUTPUTRESPONSE']._serialized_start=1620
-  _globals['_OUTPUTRESPONSE']._serialized_end=1706
-  _globals['_STREAMREQUEST']._serialized_start=1708
-  _globals['_STREAMREQUEST']._serialized_end=1795
-  _globals['_STREAMBATCH']._serialized_start=1797
-  _globals['_STREAMBATCH']._serialized_end=1911
-  _globals['_STREAMPART']._serialized_start=1913
-  _globals['_STREAMPART']._serialized_end=1971
-  _globals['_STREAMURLREQUEST']._serialized_start=1973
-  _globals['_STREAMURLREQUEST']._serialized_end=2093
-  _globals['_STREAMURL']._serialized_start=2095
-  _globals['_STREAMURL']._serialized_end=2156
-  _globals['_RESOLVEAWAKEABLEREQUEST']._serialized_start=2158
-  _globals['_RESOLVEAWAKEABLEREQUEST']._serialized_end=2220
-  _globals['_REJECTAWAKEABLEREQUEST']._serialized_start=2222
-  _globals['_REJECTAWAKEABLEREQUEST']._serialized_end=2285
-  _globals['_SIGNALREQUEST']._serialized_start=2288
-  _globals['_SIGNALREQUEST']._serialized_end=2469
-  _globals['_COMPLETIONRESPONSE']._serialized_start=2471
-  _globals['_COMPLETIONRESPONSE']._serialized_end=2491
-  _globals['_INGRESS']._serialized_start=2494
-  _globals['_INGRESS']._serialized_end=3564
+  _globals['_INGESTACK']._serialized_start=1216
+  _globals['_INGESTACK']._serialized_end=1260
+  _globals['_SENDREQUEST']._serialized_start=1262
+  _globals['_SENDREQUEST']._serialized_end=1369
+  _globals['_SENDRESPONSE']._serialized_start=1371
+  _globals['_SENDRESPONSE']._serialized_end=1464
+  _globals['_ATTACHREQUEST']._serialized_start=1467
+  _globals['_ATTACHREQUEST']._serialized_end=1652
+  _globals['_OUTPUTRESPONSE']._serialized_start=1654
+  _globals['_OUTPUTRESPONSE']._serialized_end=1740
+  _globals['_STREAMREQUEST']._serialized_start=1742
+  _globals['_STREAMREQUEST']._serialized_end=1829
+  _globals['_STREAMBATCH']._serialized_start=1831
+  _globals['_STREAMBATCH']._serialized_end=1945
+  _globals['_STREAMPART']._serialized_start=1947
+  _globals['_STREAMPART']._serialized_end=2005
+  _globals['_STREAMURLREQUEST']._serialized_start=2007
+  _globals['_STREAMURLREQUEST']._serialized_end=2127
+  _globals['_STREAMURL']._serialized_start=2129
+  _globals['_STREAMURL']._serialized_end=2190
+  _globals['_RESOLVEAWAKEABLEREQUEST']._serialized_start=2192
+  _globals['_RESOLVEAWAKEABLEREQUEST']._serialized_end=2254
+  _globals['_REJECTAWAKEABLEREQUEST']._serialized_start=2256
+  _globals['_REJECTAWAKEABLEREQUEST']._serialized_end=2319
+  _globals['_SIGNALREQUEST']._serialized_start=2322
+  _globals['_SIGNALREQUEST']._serialized_end=2503
+  _globals['_COMPLETIONRESPONSE']._serialized_start=2505
+  _globals['_COMPLETIONRESPONSE']._serialized_end=2525
+  _globals['_INGRESS']._serialized_start=2528
+  _globals['_INGRESS']._serialized_end=3598
 # @@protoc_insertion_point(module_scope)

@@ -219,8 +219,13 @@ class IngestBatch(_message.Message):
 
     PRODUCER_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     producer: _builtins.str
     """first message only: names the sequence. A producer has one stream at a time, on any node"""
+    history: _builtins.str
+    """That of the last IngestAck which the producer has received, on any stream. If the cluster was restored or recovered
+    since, acknowledged records may be lost, and the stream is refused with code 412 (FAILED_PRECONDITION).
+    """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___IngestRecord]: ...
     def __init__(
@@ -228,10 +233,11 @@ class IngestBatch(_message.Message):
         *,
         producer: _builtins.str = ...,
         records: _abc.Iterable[Global___IngestRecord] | None = ...,
+        history: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "producer", b"producer", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -303,16 +309,20 @@ class IngestAck(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OFFSET_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """all records up to this one are durable; after a lost connection, resume after it"""
+    history: _builtins.str
+    """changes when the cluster is restored or recovered; see IngestBatch"""
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
+        history: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

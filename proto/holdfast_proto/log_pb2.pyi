@@ -30,6 +30,7 @@ Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google
     SequenceGap    FAILED_PRECONDITION  a producer skipped a sequence; expected is the next one
     UnknownProducer FAILED_PRECONDITION an unknown or forgotten producer did not start with sequence 0
     ProducerTaken  FAILED_PRECONDITION  another stream appends as this producer from now on
+    Restored       FAILED_PRECONDITION  the request names an earlier history; acknowledged records may be lost
     Invalid        INVALID_ARGUMENT     the request is malformed
 
 After NotLeader, Unavailable, and a broken connection an append may have happened; with a producer id it is safe to
@@ -60,12 +61,15 @@ class AppendRequest(_message.Message):
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     FIRST_SEQUENCE_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     log: _builtins.int
     """in a stream: set in the first request; later ones may omit log and producer_id"""
     producer_id: _builtins.str
     """1 to 64 bytes; empty: not idempotent"""
     first_sequence: _builtins.int
     """of the first record; without a producer id any number, which the response echoes"""
+    history: _builtins.str
+    """first request of a stream: that of the last AppendResponse, on any earlier stream"""
     @_builtins.property
     def records(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """at least one; but see AppendStream"""
@@ -77,10 +81,11 @@ class AppendRequest(_message.Message):
         producer_id: _builtins.str = ...,
         first_sequence: _builtins.int = ...,
         records: _abc.Iterable[_builtins.bytes] | None = ...,
+        history: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_sequence", b"first_sequence", "log", b"log", "producer_id", b"producer_id", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_sequence", b"first_sequence", "history", b"history", "log", b"log", "producer_id", b"producer_id", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -91,6 +96,9 @@ class AppendResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     APPENDED_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    history: _builtins.str
+    """AppendStream: changes when the cluster is restored or recovered"""
     @_builtins.property
     def appended(self) -> _containers.RepeatedCompositeFieldContainer[Global___Appended]:
         """in the order of sequences; a request is answered by one or more"""
@@ -99,10 +107,11 @@ class AppendResponse(_message.Message):
         self,
         *,
         appended: _abc.Iterable[Global___Appended] | None = ...,
+        history: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended", b"appended"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended", b"appended", "history", b"history"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -524,6 +533,19 @@ class LogError(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Restored(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        def __init__(
+            self,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     UNKNOWN_LOG_FIELD_NUMBER: _builtins.int
     NOT_LEADER_FIELD_NUMBER: _builtins.int
     UNAVAILABLE_FIELD_NUMBER: _builtins.int
@@ -536,6 +558,7 @@ class LogError(_message.Message):
     UNKNOWN_PRODUCER_FIELD_NUMBER: _builtins.int
     INVALID_FIELD_NUMBER: _builtins.int
     PRODUCER_TAKEN_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     FIRST_SEQUENCE_FIELD_NUMBER: _builtins.int
     first_sequence: _builtins.int
     """AppendStream: of the request that was refused"""
@@ -563,6 +586,8 @@ class LogError(_message.Message):
     def invalid(self) -> Global___LogError.Invalid: ...
     @_builtins.property
     def producer_taken(self) -> Global___LogError.ProducerTaken: ...
+    @_builtins.property
+    def restored(self) -> Global___LogError.Restored: ...
     def __init__(
         self,
         *,
@@ -578,15 +603,16 @@ class LogError(_message.Message):
         unknown_producer: Global___LogError.UnknownProducer | None = ...,
         invalid: Global___LogError.Invalid | None = ...,
         producer_taken: Global___LogError.ProducerTaken | None = ...,
+        restored: Global___LogError.Restored | None = ...,
         first_sequence: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__first_sequence: _TypeAlias = _typing.Literal["first_sequence"]  # noqa: Y015
     _WhichOneofArgType__first_sequence: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence"]  # noqa: Y015
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["unknown_log", "not_leader", "unavailable", "overloaded", "log_full", "too_large", "trimmed", "beyond_tail", "sequence_gap", "unknown_producer", "invalid", "producer_taken"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["unknown_log", "not_leader", "unavailable", "overloaded", "log_full", "too_large", "trimmed", "beyond_tail", "sequence_gap", "unknown_producer", "invalid", "producer_taken", "restored"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__first_sequence) -> _WhichOneofReturnType__first_sequence | None: ...

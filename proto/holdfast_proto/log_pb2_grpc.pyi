@@ -30,6 +30,7 @@ Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google
     SequenceGap    FAILED_PRECONDITION  a producer skipped a sequence; expected is the next one
     UnknownProducer FAILED_PRECONDITION an unknown or forgotten producer did not start with sequence 0
     ProducerTaken  FAILED_PRECONDITION  another stream appends as this producer from now on
+    Restored       FAILED_PRECONDITION  the request names an earlier history; acknowledged records may be lost
     Invalid        INVALID_ARGUMENT     the request is malformed
 
 After NotLeader, Unavailable, and a broken connection an append may have happened; with a producer id it is safe to

@@ -2,8 +2,9 @@
 
 ====================  =====================================================================================
 IngressError          the node refused the request; nothing was started. ``code`` is an HTTP status: 400 not
-                      understood, 404 no such service, handler or invocation, 413 too large, 422 idempotency
-                      key used with another body, 470 no result yet
+                      understood, 404 no such service, handler or invocation, 412 the cluster was restored
+                      while a producer ran, 413 too large, 422 idempotency key used with another body, 470 no
+                      result yet
 Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time; 429: the
                       service was overloaded until the timeout, and nothing was started
 CallTimeout           504: no result within the timeout; the invocation, if it was started, continues

@@ -14,6 +14,7 @@ from holdfast._log.client import Bounds, LogClient, Record, SyncLogClient
 from holdfast.log_errors import (
     BeyondTail,
     LogError,
+    LogRestored,
     LogUnavailable,
     ProducerConflict,
     TooLarge,
@@ -26,6 +27,7 @@ __all__ = [
     "Bounds",
     "LogClient",
     "LogError",
+    "LogRestored",
     "LogUnavailable",
     "ProducerConflict",
     "Record",

@@ -9,6 +9,7 @@ Trimmed               the records asked for are gone; the log begins at ``first_
 BeyondTail            the offset asked for is not there yet; the next record gets ``tail_offset``
 TooLarge              a record is larger than ``limit`` bytes; it was not appended
 ProducerConflict      another program appends with the same producer id, or the log has forgotten it
+LogRestored           a ProducerConflict: the cluster was restored, and may have lost this client's records
 ====================  =====================================================================================
 """
 
@@ -62,3 +63,8 @@ class TooLarge(LogError):
 
 class ProducerConflict(LogError):
     """Another program appends with the same producer id, or the log has forgotten the id."""
+
+
+class LogRestored(ProducerConflict):
+    """The cluster was restored or recovered, and may have lost records that it had acknowledged to this client. The
+    client appends no more, so that no record follows a hole."""

@@ -60,7 +60,8 @@ class Producer:
 
     @property
     def durable(self) -> int:
-        """The offset up to which all sent records have durable invocations; -1 if none has yet."""
+        """The offset up to which all sent records have durable invocations; -1 if none has yet, or if the cluster
+        was found to be restored."""
         return self._stream.durable
 
     def options(self, **options: Unpack[RecordOptions]) -> Record:
@@ -80,8 +81,9 @@ class Producer:
         """Send one record. This waits only when thousands of earlier records are not durable yet.
 
         Raises IngressError if this or an earlier record was refused: the message names its offset, all records before
-        it are durable, and none after it was accepted. Also raises Unavailable, CallTimeout, ValueError for an offset
-        that does not increase, and InvalidValue for an argument that can't be serialised.
+        it are durable, and none after it was accepted. With code 412, the cluster was restored and may have lost any
+        record, so send them all again. Also raises Unavailable, CallTimeout, ValueError for an offset that does not
+        increase, and InvalidValue for an argument that can't be serialised.
         """
         checked_handler(handler)
         options: Any = split_options(handler, kwargs, RECORD_OPTION_NAMES)

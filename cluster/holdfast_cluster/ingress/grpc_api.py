@@ -55,6 +55,7 @@ STATUS = {
     403: grpc.StatusCode.PERMISSION_DENIED,
     404: grpc.StatusCode.NOT_FOUND,
     409: grpc.StatusCode.ALREADY_EXISTS,
+    412: grpc.StatusCode.FAILED_PRECONDITION,
     413: grpc.StatusCode.INVALID_ARGUMENT,
     422: grpc.StatusCode.INVALID_ARGUMENT,
     429: grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -69,7 +70,9 @@ A = TypeVar("A")
 class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     """Implements the RPCs of ingress.proto by translating them to calls of `Ingress`."""
 
-    def __init__(self, ingress: Ingress, urls: StreamUrls | None = None) -> None:
+    def __init__(self, ingress: Ingress, urls: StreamUrls | None = None, history: Callable[[], str] = str) -> None:
+        """``history`` returns the name of the cluster's history, for `IngestStream`."""
+        self._history = history
         self._ingress = ingress
         self._urls = urls or StreamUrls(ingress)
         self._streams: set[_InvokeStream | IngestStream] = set()
@@ -206,7 +209,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Ingest(  # type: ignore[override]  # as InvokeStream
         self, request_iterator: AsyncIterator[pb.IngestBatch], context: Context
     ) -> None:
-        stream = IngestStream(self._ingress, grpc_caller())
+        stream = IngestStream(self._ingress, grpc_caller(), self._history)
         self._streams.add(stream)
         try:
             if self._closing:

@@ -13,11 +13,15 @@ partitions, and drops repeated records. So no record may overtake one that is no
 
 A leader refuses a record whose service has a full backlog. The sender repeats it after a pause, and the stream stops
 reading when too many records are in flight, so the producer is slowed down without seeing an error.
+
+Acknowledgements name the cluster's history, and a producer repeats that name when it reconnects. So it learns of a
+restore before it sends a record beyond those that were lost.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
 
@@ -49,8 +53,10 @@ Context = grpc.aio.ServicerContext[Any, Any]
 class IngestStream:
     """One Ingest RPC, which carries the records of one producer."""
 
-    def __init__(self, ingress: Ingress, caller: Caller) -> None:
+    def __init__(self, ingress: Ingress, caller: Caller, read_history: Callable[[], str]) -> None:
         self._ingress = ingress
+        self._read_history = read_history
+        self._history = ""  # read with the first acknowledgement
         self._caller = caller
         self._producer_name = ""
         self._producer = b""
@@ -88,7 +94,8 @@ class IngestStream:
                 self._changed.clear()
                 if self._acknowledged_offset < self._durable_offset:
                     self._acknowledged_offset = self._durable_offset
-                    await context.write(pb.IngestAck(offset=self._acknowledged_offset))
+                    self._history = self._history or self._read_history()
+                    await context.write(pb.IngestAck(offset=self._acknowledged_offset, history=self._history))
             if reader.done():
                 reader.result()
             if self._refusal is not None:
@@ -107,6 +114,8 @@ class IngestStream:
                     return
                 assert isinstance(batch, pb.IngestBatch)
                 self._set_producer(batch.producer)
+                if batch.history and batch.history != self._history:
+                    self._check_history(batch.history)
                 for number, record in enumerate(batch.records, 1):
                     if number % RECORDS_PER_ITERATION_MAX == 0:
                         await asyncio.sleep(0)
@@ -128,6 +137,16 @@ class IngestStream:
         if self._producer not in (b"", key):
             raise bad_request(f"producer {producer!r} differs from the stream's first; a stream has one producer")
         self._producer, self._producer_name = key, producer
+
+    def _check_history(self, history: str) -> None:
+        """Raise IngressError unless the producer's earlier records were acknowledged in the present history."""
+        if not self._ingress.ready:
+            raise self._ingress.not_ready()
+        if history != self._read_history():
+            raise IngressError(
+                412, "the cluster was restored or recovered, and may have lost records that it had acknowledged to "
+                f"producer {self._producer_name!r}",
+            )  # fmt: skip
 
     def _is_full(self) -> bool:
         """Return whether the records in flight have reached the limit in number or in bytes."""

@@ -77,6 +77,16 @@ class Fabric(msgspec.Struct, frozen=True):
         await self.transport.close()
 
 
+def history_of(config: Config, fabric: Fabric | None) -> str:
+    """Return the name by which clients tell this cluster from what it was before a restore or a recovery.
+
+    A restore changes the generation, and a recovery the cluster's name. An empty node adopts its generation from the
+    others, so the result is valid only while the node reaches a leader. Raises WrongDirectory or OSError.
+    """
+    generation = read_generation(FileDisk(), config.node.data_dir) if fabric is None else fabric.transport.generation
+    return f"{config.node.cluster}/{generation}"
+
+
 async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     """Listen for other nodes, which are dialled once the log starts. Return None for a single node.
 

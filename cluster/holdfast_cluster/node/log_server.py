@@ -13,7 +13,7 @@ from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.node.fabric import Fabric, open_fabric, open_log
+from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
 from holdfast_cluster.node.grpc_server import GrpcServer, log_service
 from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
@@ -41,7 +41,7 @@ class LogServer:
         self.name = config.node.name
         self.cluster = config.node.cluster
         self.public_logs = PublicLogs(public_log_options(config))
-        servicer = LogServicer(self.public_logs, self._grpc_address)
+        servicer = LogServicer(self.public_logs, self._grpc_address, lambda: history_of(config, self._fabric))
         self.security = open_security(config)
         self.grpc = GrpcServer(log_service(servicer), tokens=self.security.tokens)
         serve_admin = guard_http(AdminHttp(self), self.security.tokens, Permission.READ, *PROBES)

@@ -51,7 +51,7 @@ from holdfast_cluster.ingress.stream_urls import Signer, StreamUrls
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.catalog import Reading
 from holdfast_cluster.metrics.history import History
-from holdfast_cluster.node.fabric import Fabric, coordinate, open_fabric, open_log
+from holdfast_cluster.node.fabric import Fabric, coordinate, history_of, open_fabric, open_log
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service, workers_service
 from holdfast_cluster.node.metrics_readings import read_node
@@ -178,7 +178,7 @@ class Node:
         if (origins := parse_origins(config.ingress.allowed_origins)) is not None:
             serve_ingress = AllowedOrigins(serve_ingress, origins)
         self.http = HttpServer("ingress", serve_ingress, _http_limits(config))
-        self.grpc_ingress = GrpcIngress(self.ingress, stream_urls)
+        self.grpc_ingress = GrpcIngress(self.ingress, stream_urls, self._history)
         self.public_logs = PublicLogs(public_log_options(config))
         self.maintenance = ReplicaMaintenance(self)
         self.backup: NodeBackup | None = None
@@ -189,7 +189,7 @@ class Node:
                 ask_others=lambda inquiry: ask_other_backups(self, self.maintenance.others, inquiry),
             )  # fmt: skip
         self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
-        log_servicer = LogServicer(self.public_logs, self._grpc_address)
+        log_servicer = LogServicer(self.public_logs, self._grpc_address, self._history)
         self.attention = Attention(self)
         self.administration = administration = AdminServicer(self, config)
         self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
@@ -481,6 +481,9 @@ class Node:
         """Serve an admin request that a peer addressed to this node rather than to a leader. Raises AdminError."""
         known = self._internal_methods.get(method)
         return await (self.maintenance.serve_local(method, request) if known is None else known(request))
+
+    def _history(self) -> str:
+        return history_of(self.config, self._fabric)
 
     def _grpc_address(self, node: str) -> str:
         return "" if self._remote is None else self._remote.grpc_address(node)

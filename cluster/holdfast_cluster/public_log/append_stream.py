@@ -15,14 +15,14 @@ itself and numbers its records, so that the log recognises those that it sends a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc
 import grpc.aio
 
 from holdfast_cluster.public_log.public_logs import PublicLogs
-from holdfast_log.public.errors import InvalidRequest, ProducerTaken
+from holdfast_log.public.errors import InvalidRequest, LogRestored, ProducerTaken
 from holdfast_log.public.producers import Appended
 from holdfast_log.types import LogError
 from holdfast_proto import log_pb2 as pb
@@ -78,7 +78,9 @@ class AppendStreams:
 class AppendStream:
     """One AppendStream RPC, which carries one producer's appends to one public log."""
 
-    def __init__(self, logs: PublicLogs, streams: AppendStreams) -> None:
+    def __init__(self, logs: PublicLogs, streams: AppendStreams, read_history: Callable[[], str]) -> None:
+        self._read_history = read_history
+        self._history = ""  # read with the first response
         self._logs = logs
         self._streams = streams
         self._producer_id = b""
@@ -109,7 +111,8 @@ class AppendStream:
                 self._changed.clear()
                 if self._answers:
                     answers, self._answers = self._answers, []
-                    await context.write(pb.AppendResponse(appended=answers))
+                    self._history = self._history or self._read_history()
+                    await context.write(pb.AppendResponse(appended=answers, history=self._history))
         finally:
             reader.cancel()
         if self._refused is not None:
@@ -141,6 +144,10 @@ class AppendStream:
 
     def _start(self, request: pb.AppendRequest) -> None:
         self._log, self._producer_id = request.log, request.producer_id.encode()
+        if request.history:
+            self._logs.get(self._log).require_leader()  # Another node may be empty, and not know the history yet.
+            if request.history != self._read_history():
+                raise LogRestored(self._log)
         self._streams.take_producer(self, *self.producer)
 
     def _ask_position(self) -> None:

@@ -14,6 +14,7 @@ from holdfast_log.public.errors import (
     BeyondTail,
     InvalidRequest,
     LogNotLed,
+    LogRestored,
     NotReady,
     OffsetTrimmed,
     ProducerTaken,
@@ -116,5 +117,6 @@ _KINDS: Mapping[type[Exception], tuple[grpc.StatusCode, Callable[..., pb.LogErro
     UnknownProducer: (PRECONDITION, _plain("unknown_producer")),
     UnknownLog: (grpc.StatusCode.NOT_FOUND, _unknown_log),
     ProducerTaken: (PRECONDITION, _plain("producer_taken")),
+    LogRestored: (PRECONDITION, _plain("restored")),
     InvalidRequest: (INVALID, _plain("invalid")),
 }

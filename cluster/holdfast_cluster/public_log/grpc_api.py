@@ -37,7 +37,9 @@ A = TypeVar("A")
 class LogServicer(log_pb2_grpc.LogServicer):
     """Implements the RPCs of log.proto. ``addresses`` finds a leader's address, to redirect clients to it."""
 
-    def __init__(self, logs: PublicLogs, addresses: Addresses) -> None:
+    def __init__(self, logs: PublicLogs, addresses: Addresses, history: Callable[[], str] = str) -> None:
+        """``history`` returns the name of the cluster's history, for `AppendStream`."""
+        self._history = history
         self._logs = logs
         self._addresses = addresses
         self._streams = AppendStreams()
@@ -63,7 +65,7 @@ class LogServicer(log_pb2_grpc.LogServicer):
     async def AppendStream(  # type: ignore[override]  # the stub knows iterators only, grpc.aio also reads and writes
         self, request_iterator: AsyncIterator[pb.AppendRequest], context: Context
     ) -> None:
-        stream = AppendStream(self._logs, self._streams)
+        stream = AppendStream(self._logs, self._streams, self._history)
         self._streams.add(stream)
         try:
             await stream.run(context)

@@ -5,7 +5,8 @@
     add ─▶ window ─▶ Ingest ─▶ durable: `position` advances
               │          │
               │          └─ a record is refused ─▶ the source replaces it, skips it, or retries it until it is accepted
-              └─ the cluster is unavailable: retry
+              ├─ the cluster is unavailable: retry
+              └─ the cluster was restored or recovered: the feed ends, and `is_restored` tells the source
 
 While a record is being retried, all earlier records are durable and no later one is sent. A source that restarts at or
 before `position` under the same producer name loses no record and duplicates none.
@@ -23,7 +24,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import takewhile
 from typing import Protocol
 
-from holdfast._client.records import Window
+from holdfast._client.records import RESTORED, Window
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX
@@ -40,11 +41,15 @@ RETRY_SECONDS_MAX = 15.0
 BAD_REQUEST, NOT_FOUND, TOO_LARGE = 400, 404, 413
 
 
+class SourceStopped(Exception):
+    """A source can't continue without an operator's attention. The message says why."""
+
+
 class Connection(Protocol):
     """The part of the SDK's connection that a feed uses."""
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None: ...
 
 
@@ -74,9 +79,17 @@ class Feed:
     """Sends the records of one producer in order, from a background task that runs between `start` and `close`."""
 
     def __init__(
-        self, connection: Connection, producer: str, position: int, name: str, on_refusal: RefusalHandler
+        self,
+        connection: Connection,
+        producer: str,
+        position: int,
+        name: str,
+        on_refusal: RefusalHandler,
+        history: str = "",
     ) -> None:
-        """``name`` identifies the sequence in log messages."""
+        """``name`` identifies the sequence in log messages. ``history`` is that of the source's previous feed."""
+        self.is_restored = False
+        """Whether the feed has ended because the cluster may have lost records that it had acknowledged."""
         self.blocker = Blocker(name)
         self.position = position
         """All records before this offset are durable or were skipped."""
@@ -85,7 +98,7 @@ class Feed:
         self._connection = connection
         self._producer = producer
         self._on_refusal = on_refusal
-        self._window = Window()
+        self._window = Window(history)
         self._invalid: dict[int, IngressError] = {}  # The errors of records that must not be sent, by offset.
         self._next_offset = position
         self._moved_at = 0.0  # When `position` last advanced, or the empty window received a record.
@@ -104,6 +117,11 @@ class Feed:
             await asyncio.wait([self._task])
             if not self._task.cancelled():
                 self._task.result()
+
+    @property
+    def history(self) -> str:
+        """The cluster's history when it last acknowledged records; empty if that is unknown."""
+        return self._window.history
 
     @property
     def load(self) -> float:
@@ -156,6 +174,10 @@ class Feed:
                 except Unavailable as error:  # The connection has exhausted its own retries.
                     self.blocker.set(error.message)
                 except IngressError as error:
+                    if error.code == RESTORED:
+                        self.is_restored = True
+                        self.moved.set()
+                        return
                     reason = self._handle_node_error(error)
             if reason:
                 self.blocker.set(reason)
@@ -207,14 +229,14 @@ class Feed:
                 if self._invalid:
                     valid = list(takewhile(lambda record: record.offset not in self._invalid, records))
                 if valid:
-                    yield pb.IngestBatch(producer=self._producer, records=valid)
+                    yield pb.IngestBatch(producer=self._producer, records=valid, history=self.history)
                 if len(valid) < len(records):
                     return
             self._wake.clear()
             await self._wake.wait()
 
-    def _acknowledged(self, offset: int) -> None:
-        self._window.acknowledged(offset)
+    def _acknowledged(self, offset: int, history: str) -> None:
+        self._window.acknowledged(offset, history)
         self.blocker.clear()
         self._update_position()
 

@@ -71,5 +71,13 @@ class ProducerTaken(LogError):
         super().__init__(f"another stream appends as producer {producer_id!r} from now on; is another program running?")
 
 
+class LogRestored(LogError):
+    def __init__(self, number: int) -> None:
+        super().__init__(
+            f"the cluster was restored or recovered, so log {number} may have lost records that it had acknowledged; "
+            "open a new client, and append again what the log lacks"
+        )
+
+
 class InvalidRequest(LogError):
     """The request is invalid; the message names the field."""

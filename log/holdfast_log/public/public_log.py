@@ -113,6 +113,10 @@ class PublicLog:
             proposals.add(Append(producer_id, first_sequence, count, records, size, done, failed))
             self._schedule_flush()
 
+    def require_leader(self) -> None:
+        """Raise the LogError with which an append is refused, unless this replica `serves`."""
+        self._serving()
+
     def confirm(self, done: Callable[[], None], failed: Failed) -> None:
         """Call ``done`` once this leader has applied everything acknowledged before this call. Raises LogError."""
         proposals = self._serving()

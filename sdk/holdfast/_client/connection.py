@@ -74,10 +74,10 @@ class Connection(Protocol):
         ...
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None:
         """Send records until all are durable. After a broken stream, ``batches`` is called again for the unacknowledged
-        ones.
+        ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`.
         """
         ...
 
@@ -158,7 +158,7 @@ class CodedConnection(Connection):
         return self._connection.prepared(self._encode(record))
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None:
         await self._connection.ingest(batches, acknowledged)
 

@@ -19,8 +19,11 @@ from collections import deque
 from collections.abc import AsyncIterator
 
 from holdfast._client.connection import Connection
-from holdfast.ingress_errors import CallTimeout, Unavailable
+from holdfast._sdk_logger import SdkLogger
+from holdfast.ingress_errors import CallTimeout, IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
+
+logger = SdkLogger()
 
 WINDOW_RECORDS_MAX = 8_192
 WINDOW_BYTES_MAX = 32 * 1024 * 1024
@@ -30,12 +33,15 @@ for one stream, so the node never runs dry.
 BATCH_RECORDS_MAX = 512
 BATCH_BYTES_MAX = 1024 * 1024
 """Maximum size of the records in one message. A larger record is sent alone."""
+RESTORED = 412
+"""The code with which a cluster refuses a producer whose records it acknowledged before a restore or a recovery."""
 
 
 class Window:
     """The unacknowledged records with their sizes, in ascending order of offset."""
 
-    def __init__(self) -> None:
+    def __init__(self, history: str = "") -> None:
+        self.history = history  # That of the cluster when it acknowledged records; see `pb.IngestBatch`.
         self.durable = -1  # All records up to this offset are durable.
         self._sent: deque[tuple[int, pb.IngestRecord]] = deque()  # Sent on the current stream.
         self._unsent: deque[tuple[int, pb.IngestRecord]] = deque()
@@ -75,8 +81,9 @@ class Window:
             bytes_left -= size
         return batch
 
-    def acknowledged(self, offset: int) -> None:
-        """Remove the sent records up to ``offset``, which are durable."""
+    def acknowledged(self, offset: int, history: str) -> None:
+        """Remove the sent records up to ``offset``, which are durable. Nodes of earlier releases name no history."""
+        self.history = history or self.history
         while self._sent and self._sent[0][1].offset <= offset:
             size, record = self._sent.popleft()
             self.bytes -= size
@@ -111,6 +118,7 @@ class RecordStream:
         self._wake = asyncio.Event()  # Set when there are records to send, or the producer is finishing.
         self._changed = asyncio.Event()  # Set when the window may have free space.
         self._finishing = False
+        self._has_sent_last_check = False
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -121,8 +129,7 @@ class RecordStream:
     def start(self) -> None:
         if self._task is not None:
             raise RuntimeError("a producer can be used only once; call client.ingest(...) for another")
-        sending = self._connection.ingest(self._batches, self._acknowledged)
-        self._task = asyncio.get_running_loop().create_task(sending, name="holdfast producer")
+        self._task = asyncio.get_running_loop().create_task(self._send(), name="holdfast producer")
         self._task.add_done_callback(lambda _: self._changed.set())
 
     async def add(self, record: pb.IngestRecord) -> None:
@@ -164,6 +171,17 @@ class RecordStream:
 
     # ------------------------------------------------------------ internals
 
+    async def _send(self) -> None:
+        try:
+            await self._connection.ingest(self._batches, self._acknowledged)
+        except IngressError as error:
+            if error.code != RESTORED:
+                raise
+            advice = "send all records again with a new client.ingest(...), which drops those that the cluster has"
+            self._window.durable = -1
+            logger.error("%s; %s", error.message, advice)  # A program that only watches `durable` gets no exception.
+            raise IngressError(f"{error.message}; {advice}", RESTORED) from None
+
     async def _wait_for_space(self) -> None:
         try:
             async with asyncio.timeout(self._seconds_max):
@@ -191,15 +209,22 @@ class RecordStream:
 
     async def _batches(self) -> AsyncIterator[pb.IngestBatch]:
         """Yield the batches for one gRPC stream, starting with all unacknowledged records."""
-        self._window.rewind()
+        window, is_checked = self._window, not self._window.history
+        window.rewind()
         while True:
-            while records := self._window.next_batch():
-                yield pb.IngestBatch(producer=self._producer, records=records)
+            while records := window.next_batch():
+                is_checked = True
+                yield pb.IngestBatch(producer=self._producer, records=records, history=window.history)
             if self._finishing:
+                # The stream that took the last records broke, perhaps for a restore. Ask only once, because a cluster
+                # that is merely down still has them.
+                if not (is_checked or self._has_sent_last_check):
+                    self._has_sent_last_check = True
+                    yield pb.IngestBatch(producer=self._producer, history=window.history)
                 return
             self._wake.clear()
             await self._wake.wait()
 
-    def _acknowledged(self, offset: int) -> None:
-        self._window.acknowledged(offset)
+    def _acknowledged(self, offset: int, history: str) -> None:
+        self._window.acknowledged(offset, history)
         self._changed.set()

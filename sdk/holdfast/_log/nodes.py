@@ -17,6 +17,7 @@ from holdfast._client.forks import Origin
 from holdfast.log_errors import (
     BeyondTail,
     LogError,
+    LogRestored,
     LogUnavailable,
     ProducerConflict,
     TooLarge,
@@ -93,6 +94,8 @@ class Refusal:
                 return BeyondTail(message, details.beyond_tail.tail_offset)
             case "too_large":
                 return TooLarge(message, details.too_large.limit)
+            case "restored":
+                return LogRestored(message)
             case "sequence_gap" | "unknown_producer" | "producer_taken":
                 return ProducerConflict(message)
             case _:

@@ -48,7 +48,8 @@ class LogProducer:
         self._task: asyncio.Task[None] | None = None
         self._last_response_at = 0.0  # The time of the last response, or of the first request after an idle period.
         self._closed = False
-        self._taken: LogError | None = None  # Set when another program has taken over the producer id.
+        self._final: Refusal | None = None  # Set when the producer id was taken over, or the cluster was restored.
+        self._history = ""  # That of the cluster when it last responded; see `pb.AppendRequest`.
         self._position_waiters: list[asyncio.Future[int]] = []  # The callers of `position` that are waiting.
 
     async def wait_for_space(self) -> None:
@@ -100,8 +101,8 @@ class LogProducer:
         if self._closed:
             raise RuntimeError("this client is closed")
         self._nodes.check_process()
-        if self._taken is not None:
-            raise ProducerConflict(str(self._taken))
+        if self._final is not None:
+            raise self._final.error()
 
     def _ensure_running(self) -> None:
         if self._task is None:
@@ -157,7 +158,7 @@ class LogProducer:
 
     async def _write(self, call: Any) -> None:
         """Write requests until `call.write` raises because the stream has ended. `_read` receives the reason."""
-        names: dict[str, Any] = {"log": self._log, "producer_id": self._producer_id}
+        names: dict[str, Any] = {"log": self._log, "producer_id": self._producer_id, "history": self._history}
         if not self._positioned:
             await call.write(pb.AppendRequest(**names))
             names = {}
@@ -176,6 +177,7 @@ class LogProducer:
         loop, queue = asyncio.get_running_loop(), self._queue
         async for answer in call:
             self._last_response_at = loop.time()
+            self._history = answer.history or self._history
             for place in answer.appended:
                 if not place.count:
                     self._take_position(place.first_sequence)
@@ -219,8 +221,8 @@ class LogProducer:
             # Groups that were sent only once are not in the log, and continue under a fresh id.
             self._fail_groups(lambda group: group.attempts > 1, ProducerConflict(f"{error}{UNKNOWN}"))
         else:
-            if refusal.kind == "producer_taken":
-                self._taken = error
+            if refusal.kind in ("producer_taken", "restored"):
+                self._final = refusal
             self._give_up(error)
 
     def _refuse_large(self, details: pb.LogError, error: LogError) -> None:

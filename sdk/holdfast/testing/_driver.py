@@ -383,12 +383,12 @@ class EngineConnection(Connection):
         return record
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None:
         async for batch in batches():
             for record in batch.records:
                 await self._driver.ask("Ingest", pb.IngestBatch(producer=batch.producer, records=[record]))
-                acknowledged(record.offset)
+                acknowledged(record.offset, "")
 
     async def close(self) -> None:
         await self._driver.app.steps.resources.close()

@@ -26,7 +26,7 @@ class Node:
         return [record.offset for record in self.accepted]
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None:
         remaining = self._breaks_after.pop(0) if self._breaks_after else None
         async for batch in batches():
@@ -42,4 +42,4 @@ class Node:
                 if record.offset in self.refused and record.body != b"instead":
                     raise IngressError(f"record at offset {record.offset}: not like this", 400)
                 self.accepted.append(record)
-                acknowledged(record.offset)
+                acknowledged(record.offset, "")

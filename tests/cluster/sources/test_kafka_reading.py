@@ -13,11 +13,15 @@ from confluent_kafka import KafkaError, Producer
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.metrics import catalog as m
+from holdfast_cluster.sources.kafka import bookmarks as kafka_bookmarks
 from holdfast_cluster.sources.kafka import group as kafka_group
 from holdfast_cluster.sources.kafka import reader as kafka
 from holdfast_cluster.sources.kafka.reader import TopicReader
 from holdfast_cluster.sources.kafka.start_offset import is_bound
 from holdfast_cluster.sources.kafka.subscription import subscription_of
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.history import start_new_history
+from holdfast_proto.admin_pb2 import KafkaBookmark, KafkaBookmarks
 from tests.cluster.admin.conftest import MemoryNode
 from tests.cluster.sources.kafka_mock import FETCH, LIST_OFFSETS, OFFSET_COMMIT, OFFSET_FETCH, TOPIC, MockKafka
 
@@ -38,7 +42,24 @@ class Cluster:
         self.accepting.set()
         self.has_started = False
         self.has_bookmarks = True
-        self._store = BookmarkStore(MemoryNode().processors)
+        self.history = "first"
+        processors = MemoryNode().processors
+        self._store, self._storage = BookmarkStore(processors), processors[0].storage
+
+    def bookmarked(self):
+        """Return the offsets of the stored bookmarks."""
+        documents = [KafkaBookmarks.FromString(content) for _, content in self._storage.scan(t.DOCUMENTS, b"")]
+        return [bookmark.offset for document in documents for bookmark in document.bookmarks]
+
+    def back_up(self):
+        return list(self.records), dict(self.highest), list(self._storage.scan(t.DOCUMENTS, b""))
+
+    def restore(self, backup):
+        self.records, self.highest, documents = backup
+        for name, content in documents:
+            self._storage.put(t.DOCUMENTS, b"", name, content)
+        start_new_history(self._storage, 1, 1_000)
+        self.history = "restored"
 
     @property
     def values(self):
@@ -58,13 +79,15 @@ class Cluster:
     async def ingest(self, batches, acknowledged):
         async for batch in batches():
             await self.accepting.wait()
+            if batch.history not in ("", self.history):
+                raise IngressError("the cluster was restored", 412)
             for record in batch.records:
                 if record.target.handler == "place" and not record.body:
                     raise IngressError(f"record at offset {record.offset}: it needs a body", 400)
                 if record.offset > self.highest.get(batch.producer, -1):
                     self.highest[batch.producer] = record.offset
                     self.records.append(record)
-                acknowledged(record.offset)
+                acknowledged(record.offset, self.history)
 
     async def has(self, values):
         """Wait for the last value, then check that exactly these have arrived."""
@@ -343,3 +366,51 @@ async def test_a_second_process_takes_over_partitions_without_loss_or_duplicates
         await send("fourth")
         await until(lambda: set(cluster.values) == set(sent))
     assert sorted(cluster.values) == sorted(sent)
+
+
+@pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
+async def test_a_reader_that_lives_through_a_restore_sends_the_lost_records_again(
+    brokers, cluster, monkeypatch, is_busy
+):
+    monkeypatch.setattr(kafka_bookmarks, "SAVE_INTERVAL_SECONDS", 0.05)
+    broker = brokers()
+    async with reading(broker, cluster):
+        kept = broker.send("kept", 3)
+        await until(lambda: cluster.bookmarked() == [3])
+        backup = cluster.back_up()
+        lost = broker.send("lost", 3)
+        await until(lambda: cluster.bookmarked() == [6])
+        producers = set(cluster.highest)
+        cluster.restore(backup)
+        await cluster.has(kept + lost + (broker.send("later", 3) if is_busy else []))
+    assert set(cluster.highest) == producers, "the records keep their references"
+
+
+@pytest.mark.parametrize("kept_records", [0, 3])
+async def test_a_reader_that_starts_after_a_restore_sends_the_lost_records_again(brokers, cluster, kept_records):
+    broker = brokers()
+    broker.send("old", 2)
+    cluster.registered.clear()
+    async with reading(broker, cluster):
+        backup = cluster.back_up()  # It has only the initial bookmark.
+        kept = broker.send("kept", kept_records) if kept_records else []
+        if kept:
+            cluster.registered.set()
+            await cluster.has(kept)
+            await until(lambda: cluster.bookmarked() == [5])
+            backup = cluster.back_up()
+        cluster.registered.set()
+        lost = broker.send("lost", 3)
+        await cluster.has(kept + lost)
+    cluster.restore(backup)
+    async with reading(broker, cluster):
+        await cluster.has(kept + lost)
+
+
+async def test_progress_from_before_a_restore_does_not_replace_the_restored_bookmarks(cluster):
+    bookmarks = kafka_bookmarks.Bookmarks("orders", cluster.sync_bookmarks)
+    bookmarks.initial = ()
+    await bookmarks.save({(TOPIC, 0): KafkaBookmark(topic=TOPIC, offset=3)})
+    cluster.restore(cluster.back_up())
+    await bookmarks.save({(TOPIC, 0): KafkaBookmark(topic=TOPIC, offset=6)})
+    assert (bookmarks.is_restored, cluster.bookmarked()) == (True, [3])

@@ -14,6 +14,7 @@ import pytest
 
 from holdfast import outbox
 from holdfast.ingress_errors import IngressError, Unavailable
+from holdfast_cluster.sources.feed import SourceStopped
 from holdfast_cluster.sources.outbox import reader as reader_module
 from holdfast_cluster.sources.outbox import table as outbox_table
 from holdfast_cluster.sources.outbox.reader import OutboxReader
@@ -36,6 +37,7 @@ class Cluster:
         self.started = []  # the bodies
         self.highest = defaultdict(lambda: -1)
         self.unregistered = set()  # services
+        self.history = "first"
         self.reachable = True
         self.acknowledges = True
 
@@ -45,6 +47,8 @@ class Cluster:
     async def ingest(self, batches, acknowledged):
         async for batch in batches():
             await until(lambda: self.reachable, 120)
+            if batch.history not in ("", self.history):
+                raise IngressError("the cluster was restored", 412)
             for record in batch.records:
                 if record.target.service in self.unregistered:
                     raise IngressError(f"record at offset {record.offset}: not registered", 404)
@@ -52,7 +56,7 @@ class Cluster:
                     self.highest[batch.producer] = record.offset
                     self.started.append(record.body.decode())
                 if self.acknowledges:
-                    acknowledged(record.offset)
+                    acknowledged(record.offset, self.history)
             if not self.acknowledges:
                 await until(lambda: self.acknowledges, 120)
                 raise Unavailable("the stream broke")
@@ -576,3 +580,19 @@ async def test_a_delete_without_effect_is_reported_and_duplicates_nothing(db, cl
     db.execute("DROP RULE keep ON holdfast_outbox")
     await until(db.is_empty)
     assert cluster.started == ["a"]
+
+
+async def test_a_reader_stops_when_the_cluster_was_restored_and_its_successor_continues(create, cluster):
+    db = create("sqlite")
+    first = Reader(db.address, cluster)
+    db.add("delivered")
+    await until(db.is_empty, 120)
+    cluster.history = "restored"
+    db.add("waiting")  # It is sent under another producer name than the first row of its handler.
+    with pytest.raises(SourceStopped, match="restored"):
+        await asyncio.wait_for(first.task, 120)
+    assert (cluster.started, db.bodies()) == (["delivered"], ["waiting"])
+    second = Reader(db.address, cluster)
+    await until(db.is_empty, 120)
+    await second.stop()
+    assert cluster.started == ["delivered", "waiting"]

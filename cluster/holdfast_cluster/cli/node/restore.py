@@ -211,8 +211,8 @@ after that:
   - Steps that ran after that time run again ({restored.running:,} invocations were running).
   - Outbox sources continue with the rows that are in their tables now. Rows that were delivered after that time have
     been deleted there, and are not delivered again.
-  - Kafka readers continue at their consumer group's offsets, and so skip the records since that time. To read those
-    again, delete the group first; the readers then continue at these offsets:"""
+  - Kafka readers go back to the offsets below, and send the records since that time again. To skip those records
+    instead, reset the consumer group's offsets before you start its readers."""
     )
     if not restored.bookmarks:
         click.echo("      (the backup has no Kafka offsets)")

@@ -44,6 +44,7 @@ def run_source(
     from holdfast_cluster.config.config import LoggingConfig
     from holdfast_cluster.config.log_format import set_up_logging
     from holdfast_cluster.sources.cluster_client import ClusterClient
+    from holdfast_cluster.sources.feed import SourceStopped
     from holdfast_cluster.sources.process import main
 
     set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
@@ -59,6 +60,8 @@ def run_source(
         main(start, None if bind is None else (bind[0].strip("[]"), int(bind[1])))
     except (Unreadable, ValueError) as error:
         raise CommandFailed(str(error), USAGE) from None
+    except SourceStopped as error:
+        raise CommandFailed(str(error), FAILED) from None
     except OSError as error:
         raise CommandFailed(f"{error.filename or metrics or ''}: {error.strerror}", FAILED) from None
 

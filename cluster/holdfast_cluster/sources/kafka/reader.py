@@ -91,6 +91,10 @@ class TopicReader:
         while True:
             try:
                 await self._read()
+                logger.warning(
+                    "%s: the cluster was restored or recovered, so reading continues at its bookmarks",
+                    self.subscription.source,
+                )
             except KafkaException as error:
                 if not (self._blocker.message and is_timeout(error.args[0])):
                     self._blocker.set(error.args[0].str())
@@ -128,7 +132,9 @@ class TopicReader:
     # ------------------------------------------------------------ reading
 
     async def _read(self) -> None:
-        """Join the group and forward its records. Raise `KafkaException` or `Unreadable` if the member fails."""
+        """Join the group and forward its records, until the cluster is restored or recovered. Raise `KafkaException`
+        or `Unreadable` if the member fails."""
+        self._bookmarks.reset()
         properties = with_variables(self._properties)
         thread = WorkerThread("kafka")
         try:
@@ -159,7 +165,7 @@ class TopicReader:
         await thread.run(member.join)
 
     async def _forward_records(self, thread: WorkerThread, member: GroupMember) -> None:
-        while True:
+        while not (self._bookmarks.is_restored or any(feed.is_restored for _, feed in self._feeds.values())):
             self._progress.heartbeat()
             for event in await thread.run(member.fetch):
                 if isinstance(event, Message):

@@ -6,7 +6,8 @@ while each offset still means the same record, and it must be reused then, or re
 * the group's committed offset, whose metadata is the name. An operator's reset clears it; MirrorMaker copies it.
 * the name itself, which contains hashes of the log that it was created for (`LogIdentity`).
 * the bookmark that the cluster stores for the partition. It outlives the committed offset, which Kafka deletes together
-  with the topic, or when the group has been empty for `offsets.retention.minutes`.
+  with the topic, or when the group has been empty for `offsets.retention.minutes`. After a restore of the
+  cluster it takes precedence, since the group's offset counts records whose invocations are lost.
 
 Where the evidence does not show which records are new, the partition is blocked until an operator sets its offset.
 """
@@ -110,12 +111,28 @@ def choose_start(
     log: PartitionLog, committed: Committed | None, bookmark: pb.KafkaBookmark | None, *, from_oldest: bool
 ) -> Start | Blocked:
     """Return where reading starts. ``from_oldest`` is the subscription's auto.offset.reset."""
+    if committed is not None and bookmark is not None and _is_ahead_of_restore(log, committed, bookmark):
+        start = _from_committed(log, Committed(bookmark.offset, committed.metadata), bookmark)
+        if isinstance(start, Blocked) or start.warning:
+            return start
+        warning = f"the cluster was restored, so the records up to offset {committed.offset} are sent again"
+        return msgspec.structs.replace(start, warning=warning)
     if committed is not None:
         return _from_committed(log, committed, bookmark or pb.KafkaBookmark())
     if bookmark is None:
         # A subscription that skips old records has a bookmark for each partition that existed when it began.
         return Start(log.oldest)
     return _from_bookmark(log, bookmark, from_oldest)
+
+
+def _is_ahead_of_restore(log: PartitionLog, committed: Committed, bookmark: pb.KafkaBookmark) -> bool:
+    """Return whether a reader has committed records that a restore may have lost. An operator's offset has no name."""
+    if not bookmark.restored or committed.offset <= bookmark.offset:
+        return False
+    if bookmark.initial:  # Reading began after the restored time, under the name that the group has.
+        relations = {log.identity.relation(name) for name in (bookmark.sequence, committed.metadata)}
+        return committed.metadata.startswith(SEQUENCE_PREFIX) and relations <= {Relation.SAME, Relation.UNKNOWN}
+    return committed.metadata == bookmark.sequence and committed.metadata.startswith(SEQUENCE_PREFIX)
 
 
 def _from_bookmark(log: PartitionLog, bookmark: pb.KafkaBookmark, from_oldest: bool) -> Start | Blocked:

@@ -27,7 +27,7 @@ from typing import NamedTuple, ParamSpec, Protocol, TypeVar
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.metrics import catalog as m
 from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.sources.feed import NOT_FOUND, Connection, Feed
+from holdfast_cluster.sources.feed import NOT_FOUND, Connection, Feed, SourceStopped
 from holdfast_cluster.sources.outbox.database import DatabaseFailed
 from holdfast_cluster.sources.outbox.numbering import is_of_earlier_release
 from holdfast_cluster.sources.outbox.table import (
@@ -70,6 +70,11 @@ UNREGISTERED_PER_RETRY_INTERVAL = 10
 UNREGISTERED_MAX = 400
 """Most unregistered services and handlers whose rows wait; rows for further ones are refused. Each name is part of the
 query for new rows."""
+RESTORED_ADVICE = (
+    "the cluster was restored or recovered. Rows that were delivered after the restored time have lost their "
+    "invocations, and were deleted from the outbox: write them again from the app's data. Then start this reader "
+    "again, which continues with the rows that wait"
+)
 
 
 class Cluster(Protocol):
@@ -87,12 +92,17 @@ class Delivery:
     """The rows in flight under one producer name. Implements `feed.Connection` for its own feed."""
 
     def __init__(
-        self, connection: Connection, producer: str, name: str, refused: Callable[[Row, IngressError, bool], str | None]
+        self,
+        connection: Connection,
+        producer: str,
+        name: str,
+        refused: Callable[[Row, IngressError, bool], str | None],
+        history: str,
     ) -> None:
         """``refused`` gets a row, the error, and whether the row may have been accepted before. It returns the reason
         to store, or None if the row is to wait."""
         self.producer = producer
-        self.feed = Feed(self, f"outbox/{producer}", 0, name, self._on_refusal)
+        self.feed = Feed(self, f"outbox/{producer}", 0, name, self._on_refusal, history)
         self.rows: OrderedDict[int, Row] = OrderedDict()
         """The rows in flight, by ascending offset."""
         self._connection = connection
@@ -126,7 +136,7 @@ class Delivery:
             self._refusals_stored.set()
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int], None]
+        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
     ) -> None:
         """Send nothing until the table records the refusals so far. Otherwise a successor could resend a refused row
         after a later one, and the cluster would acknowledge it without starting it."""
@@ -161,6 +171,7 @@ class OutboxReader:
         self._progress = Progress(table.database.location, self._feeds, self._problems, lag=lambda: self._waiting_rows)
         self._thread = WorkerThread("outbox")
         self._delivery: Delivery | None = None
+        self._history = ""  # that of the previous delivery's feed
         self._accepted: set[Shape] = set()  # the cluster has accepted the last row of each of these shapes
         self._unregistered: dict[Unregistered, Retry] = {}
         self._waiting_rows: int | None = None
@@ -238,6 +249,8 @@ class OutboxReader:
         retried = {name: retry for name, retry in self._unregistered.items() if name not in held_back}
         batch = await self._call(self._table.advance, outcomes, selection)
         delivery.stored()
+        if delivery.feed.is_restored:
+            raise SourceStopped(f"{self._name}: {RESTORED_ADVICE}")
         self._progress.heartbeat()
         for row_id, reason in batch.refused:
             self._report_refusal(row_id, reason)
@@ -263,13 +276,14 @@ class OutboxReader:
 
     async def _start_delivery(self, producer: str) -> Delivery:
         await self._end_delivery()
-        self._delivery = Delivery(self._connection, producer, self._progress.name, self._on_refusal)
+        self._delivery = Delivery(self._connection, producer, self._progress.name, self._on_refusal, self._history)
         self._delivery.feed.start()
         return self._delivery
 
     async def _end_delivery(self) -> None:
         delivery, self._delivery = self._delivery, None
         if delivery is not None:
+            self._history = delivery.feed.history
             await delivery.feed.close()
 
     async def _call(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

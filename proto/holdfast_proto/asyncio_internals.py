@@ -13,9 +13,11 @@ import asyncio
 import asyncio.futures
 import sys
 from asyncio.tasks import _enter_task, _leave_task
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial, wraps
 from operator import attrgetter
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -77,6 +79,58 @@ awaited_future: Callable[[asyncio.Task[Any]], asyncio.Future[Any] | None] = attr
 def has_callbacks(future: asyncio.Future[Any]) -> bool:
     """Return whether a task or a callback waits for the future."""
     return bool(future._callbacks)
+
+
+def has_readers(future: asyncio.Future[Any]) -> bool:
+    """Like `has_callbacks`, but without the callback that a cancelled shield leaves behind from Python 3.14 on."""
+    return any(callback is not _LOG_AFTER_SHIELD for callback, _ in future._callbacks or ())
+
+
+_LOG_AFTER_SHIELD = getattr(asyncio.tasks, "_log_on_exception", None)
+_SHIELD = asyncio.shield.__code__
+
+
+def shielded_future(frame: FrameType) -> asyncio.Future[Any] | None:
+    """Return the future to protect if ``frame``, which creates a future, is that of `asyncio.shield`."""
+    return frame.f_locals["inner"] if frame.f_code is _SHIELD else None
+
+
+def gathered_futures(future: asyncio.Future[Any]) -> Sequence[asyncio.Future[Any]]:
+    """Return the futures that a future of `asyncio.gather` combines, or none for any other future."""
+    return getattr(future, "_children", ())
+
+
+def wrap_task_group_exit(task_type: type[asyncio.Task[Any]], wrapper: Callable[..., Any]) -> None:
+    """Make tasks of this type leave a TaskGroup through ``wrapper(task, leave, error, trace)``, where ``leave`` is the
+    group's own ``__aexit__``. Other tasks are not affected. A loop or a task has no other way to take part in that."""
+    leave = asyncio.TaskGroup.__aexit__
+
+    @wraps(leave)
+    def __aexit__(group: Any, kind: Any, error: Any, trace: Any) -> Any:
+        task = group._parent_task
+        if type(task) is task_type:
+            return wrapper(task, partial(leave, group), error, trace)
+        return leave(group, kind, error, trace)
+
+    asyncio.TaskGroup.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
+
+
+def is_anyio_reason(message: object) -> bool:
+    """Return whether a message for `Task.cancel` comes from a cancel scope of anyio, which it then identifies."""
+    return isinstance(message, str) and message.startswith(
+        ("Cancelled via cancel scope ", "Cancelled by cancel scope ")
+    )
+
+
+def is_anyio_delivery(callback: object) -> bool:
+    """Return whether this is the callback that a cancelled scope of anyio schedules again as long as it has tasks."""
+    return getattr(callback, "__qualname__", "") == "CancelScope._deliver_cancellation"
+
+
+def anyio_shield() -> AbstractContextManager[object]:
+    """Return a context manager in which anyio does not cancel the current task, if anyio is in use."""
+    backend = sys.modules.get("anyio._backends._asyncio")
+    return nullcontext() if backend is None else backend.CancelScope(shield=True)
 
 
 def abandon_task(task: Any) -> None:

@@ -15,30 +15,33 @@ which continues where this attempt failed, so nothing is undone.
 Register a compensation before its step, because a failed step may still have done its work. A compensation must
 therefore tolerate having nothing to undo and, like every step, running again.
 
-Steps that the block started and that are still running, for example alongside the failed one, finish before anything is
-undone: otherwise a room might be booked after its booking was cancelled. They are not retried. To stop waiting for a
-step that hangs, cancel the invocation, or cancel it again.
-
-The saga does not wait for calls, as they may take months. With concurrent calls, let each finish before the block
-fails: ``asyncio.gather(..., return_exceptions=True)``. (A virtual object always handles the compensation after the
-call, because it runs the calls of a key in order.)
+Nothing is undone until the work that the block began has ended: otherwise a room might be booked after its booking was
+cancelled. Its tasks and calls are cancelled and awaited. Its running steps finish, and are not retried. A repeated
+cancellation of the invocation is passed on to the calls, and ends the wait for a step that hangs. No cancellation or
+timeout interrupts a compensation.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
 from holdfast._handler.diagnostics.failure import final_cause
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
+from holdfast._handler.runners.async_runner import AsyncRunner
+from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
+from holdfast._values.wire import decode_none
 from holdfast.context import Context, Future
-from holdfast.errors import Cancelled, TerminalError
+from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
+from holdfast_proto.asyncio_internals import anyio_shield
 
 if TYPE_CHECKING:
     from holdfast._handler.context import HandlerContext
@@ -55,6 +58,8 @@ class Saga:
         self._failures: list[str] = []
         self._started_steps: list[int] = []
         self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
+        self._block = SagaBlock(None)
+        self._was_interrupted = False  # The invocation's cancellation was raised while the saga waited.
 
     @overload
     def undo(self, action: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -70,34 +75,103 @@ class Saga:
     def _enter(self) -> None:
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
+        self._block = SagaBlock(SAGA_BLOCK.get())
+        SAGA_BLOCK.set(self._block)
 
-    def _exit(self, error: BaseException | None) -> Future[None] | None:
-        """Leave the block. Return a future for the steps that must end before the compensations run, if any."""
-        STARTED_STEPS.set(self._outer_steps)
-        if self._outer_steps is not None:
-            self._outer_steps += self._started_steps
-        if error is None or not _is_final(error):
-            self._registered.clear()
-        if not self._registered or not self._started_steps:
-            return None
-        return cast("HandlerContext", self._ctx).abandon_steps(self._started_steps)
+    def _exit(self, error: BaseException | None) -> Iterator[Future[Any]]:
+        """Leave the block, and undo it if it has failed. Yield each future to wait for.
 
-    def _record_outcome(self, problem: TerminalError | None) -> None:
-        """Record the outcome of the last registered compensation. If a second cancellation interrupted it, it stays
-        registered and runs again, so that the work is not left half undone.
+        A cancellation may end a wait early, so the same future may come again.
         """
-        if not isinstance(problem, Cancelled):
-            name, _ = self._registered.pop()
-            if problem is not None:
-                self._failures.append(f"{name}: {problem.message}")
-
-    def _raise_failures(self, error: BaseException | None) -> None:
-        """Raise TerminalError if a compensation failed, because that needs a person's attention."""
-        if self._failures:
-            assert error is not None, "compensations run only after an error"
-            cause = final_cause(error) or Cancelled()
+        STARTED_STEPS.set(self._outer_steps)
+        SAGA_BLOCK.set(self._block.outer)
+        try:
+            if error is None:
+                return
+            is_final = isinstance(error, asyncio.CancelledError) or final_cause(error) is not None
+            if not is_final and not self._fails_before_cancellation(error):
+                return
+            journal = self._context.saga_parts()[0]
+            earlier_cancels = journal.cancels - journal.cancel_requested
+            if journal.rules >= TASK_RULES:
+                yield from self._stop_tasks()
+                yield from self._stop_calls_and_steps()
+            elif self._registered and (steps := self._context.abandon_steps(self._started_steps)) is not None:
+                yield from _until_done(steps)
+            yield from self._compensate()
+        finally:
+            self._block.is_open = False
+            if self._outer_steps is not None:
+                self._outer_steps += self._started_steps
+        was_cancelled = journal.rules >= TASK_RULES and journal.cancels - journal.cancel_requested > earlier_cancels
+        if self._failures:  # This needs a person's attention.
+            cause = final_cause(error) or (journal.cancellation() if journal.cancels else Cancelled())
             message = f"{cause.message}; and this could not be undone: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
+        if was_cancelled and not isinstance(error, Cancelled) and (self._was_interrupted or not is_final):
+            raise journal.cancellation() from error
+
+    @property
+    def _context(self) -> HandlerContext:
+        return cast("HandlerContext", self._ctx)
+
+    def _fails_before_cancellation(self, error: BaseException) -> bool:
+        """Return whether an error that would be retried ends the invocation, because a cancellation is queued.
+
+        The handler would fail here in each attempt, before it could receive that. The decision depends on when the
+        signal arrived, so it is recorded.
+        """
+        journal = self._context.saga_parts()[0]
+        if not isinstance(error, Exception) or journal.failure is not None or journal.closed:
+            return False
+        return journal.rules >= TASK_RULES and journal.cancel_pending and journal.patched(f"(undo {journal.delivered})")
+
+    def _stop_tasks(self) -> Iterator[Future[Any]]:
+        runner = self._context.saga_parts()[1]
+        while isinstance(runner, AsyncRunner) and (tasks := runner.cancellation.cancel_block(self._block)):
+            one_ended = runner.future(decode_none)
+
+            def wake(_: object, one_ended: Any = one_ended) -> None:
+                one_ended.resolve(None)
+
+            for task in tasks:
+                task.add_done_callback(wake)
+            yield one_ended
+            for task in tasks:
+                task.remove_done_callback(wake)
+
+    def _stop_calls_and_steps(self) -> Iterator[Future[Any]]:
+        journal, runner, open_calls = self._context.saga_parts()
+        ends: list[Future[None]] = []
+        for call in [each for each in open_calls.calls if each.block is not None and each.block.is_within(self._block)]:
+            is_shielded = isinstance(runner, AsyncRunner) and runner.cancellation.is_shielded(call)
+            if call.cancel_abandoned is not False and not is_shielded:
+                open_calls.cancel(call)
+                call.future.cancel()
+            if call.ended is None:
+                call.ended = runner.future(decode_none)
+            ends.append(call.ended)
+        steps = self._context.abandon_steps(self._started_steps) if self._registered else None
+        cancels_max = max(journal.cancels, 1)
+        while steps is not None and not steps.done():
+            yield steps
+            if journal.cancels > cancels_max:
+                steps.cancel()
+        for end in ends:
+            yield from _until_done(end)
+
+    def _compensate(self) -> Iterator[Future[Any]]:
+        while self._registered:
+            name, start = self._registered[-1]
+            try:
+                future = start()
+                yield from _until_done(future)
+                future.result()
+            except Cancelled:
+                continue  # Under `FUTURE_RULES` a cancellation interrupts a compensation, which then runs again.
+            except TerminalError as problem:
+                self._failures.append(f"{name}: {problem.message}")
+            self._registered.pop()
 
     # ---------------------------------------------------------------- in an ``async def`` handler
 
@@ -108,18 +182,12 @@ class Saga:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        others = self._exit(error)
-        if others is not None:
-            with suppress(Cancelled):
-                await _await_shielded(others)
-        while self._registered:
-            _, start = self._registered[-1]
-            try:
-                await _await_shielded(start())
-                self._record_outcome(None)
-            except TerminalError as problem:
-                self._record_outcome(problem)
-        self._raise_failures(error)
+        for future in self._exit(error):
+            with anyio_shield():
+                try:
+                    await asyncio.shield(future)
+                except (Exception, asyncio.CancelledError) as problem:  # noqa: BLE001 - `_exit` reads the future
+                    self._was_interrupted |= isinstance(problem, Cancelled)
 
     # ---------------------------------------------------------------- in a ``def`` handler
 
@@ -130,18 +198,14 @@ class Saga:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        others = self._exit(error)
-        if others is not None:
-            with suppress(Cancelled):
-                others.result()
-        while self._registered:
-            _, start = self._registered[-1]
+        for future in self._exit(error):
+            runner = self._context.saga_parts()[1]
+            if not isinstance(runner, ThreadRunner):
+                raise UsageError(f"an `async def` handler enters a saga with `async with`, in {caller()}")
             try:
-                start().result()
-                self._record_outcome(None)
-            except TerminalError as problem:
-                self._record_outcome(problem)
-        self._raise_failures(error)
+                runner.wait_shielded(cast("BlockingFuture[Any]", future))
+            except Cancelled:
+                self._was_interrupted = True
 
 
 def saga(ctx: Context) -> Saga:
@@ -149,18 +213,6 @@ def saga(ctx: Context) -> Saga:
     return Saga(ctx)
 
 
-async def _await_shielded(future: Future[Any]) -> None:
-    """Await ``future`` despite asyncio cancellations, from an enclosing timeout or a failed sibling in a task group.
-    They would leave the work half undone.
-    """
-    while True:
-        try:
-            await asyncio.shield(future)
-            return
-        except asyncio.CancelledError:
-            if future.cancelled():
-                raise
-
-
-def _is_final(error: BaseException) -> bool:
-    return isinstance(error, asyncio.CancelledError) or final_cause(error) is not None
+def _until_done(future: Future[Any]) -> Iterator[Future[Any]]:
+    while not future.done():
+        yield future

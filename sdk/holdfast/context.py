@@ -431,6 +431,7 @@ class Context(ABC):
         delay: When | None = None,
         idempotency_key: str | None = None,
         headers: Mapping[str, str] | None = None,
+        cancel_abandoned: bool | None = None,
     ) -> CallOptions:
         """Return an object whose ``call`` and ``send`` apply the given options::
 
@@ -438,6 +439,8 @@ class Context(ABC):
 
         ``delay`` is for ``send`` only. If the handler has no parameter of that name, an option can also be passed with
         the arguments: ``ctx.send(remind, "Ada", delay=60)``.
+
+        ``cancel_abandoned`` is for ``call`` only, and overrides the handler's option of that name.
         """
 
     @overload

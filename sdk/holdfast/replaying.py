@@ -348,7 +348,7 @@ class _TracedJournal(Journal):
         delivered.
         """
         for line, waiter in self._awaited_signals:
-            line.result = "came" if waiter.done() else ""
+            line.result = "" if waiter.is_pending else "came"
 
     def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
         is_output = code == MessageType.OUTPUT  # The handler's code does not issue this command itself.

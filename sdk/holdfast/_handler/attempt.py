@@ -27,7 +27,6 @@ from enum import Enum, auto
 from threading import Lock
 from typing import Protocol
 
-from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.context import HandlerContext
 from holdfast._handler.diagnostics.failure import describe_next_action, error_message, with_advice
@@ -38,6 +37,7 @@ from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError
 from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
+from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.loop import enter_handlers, exit_handlers
@@ -369,22 +369,22 @@ class Attempt:
         if opening.awakeables:
             journal.skip_awakeables(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)
-        cancellation = Cancellation(journal)
+        calls = OpenCalls(journal, invocation)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
-            runner = self._async_runner = AsyncRunner(invocation, journal, clock, cancellation, self._must_yield)
+            runner = self._async_runner = AsyncRunner(invocation, journal, clock, calls, self._must_yield)
         else:
             runner = ThreadRunner(
                 invocation,
                 journal,
-                cancellation,
+                calls,
                 environment.handler_threads,
                 self._on_blocked,
                 self._must_yield,
                 definition.function,
             )
         context = HandlerContext(
-            definition, invocation, journal, runner, clock, environment.clock, cancellation, (start, opening)
+            definition, invocation, journal, runner, clock, environment.clock, calls, (start, opening)
         )
         if self._inherited is not None:
             context.inherit_state(self._inherited)
@@ -726,9 +726,20 @@ class Attempt:
         if isinstance(failure, BaseException):
             self.fail(failure)
             return
+        if self._journal.signals is not None or self._journal.notifications:
+            self._report_unread_signals()
         if self._environment.telemetry is not None:
             self._environment.telemetry.end(self._invocation, failure)
         self._end(END)
+
+    def _report_unread_signals(self) -> None:
+        if unread := self._journal.unread_signals():
+            logger.warning(
+                "%s ended without reading all signals that it had accepted: %s",
+                self._invocation.path,
+                ", ".join(f"{count} of {name!r}" for name, count in unread.items()),
+                extra={"holdfast": (self._invocation, False)},
+            )
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
         """End the attempt with an error. The node then retries, pauses or fails the invocation; see `error_message`."""

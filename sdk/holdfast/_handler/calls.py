@@ -1,8 +1,4 @@
-"""Calls to other handlers: their commands, their futures, and their cancellation.
-
-Cancelling an invocation first cancels the calls that it awaits, then the invocation itself. If the cancel signal
-arrives before a call's id, it waits for that id, which the node sends right after the call. The order therefore depends
-only on the journal, and is the same on replay.
+"""Calls to other handlers: their commands and their futures. `open_calls` cancels them.
 
 Each result that a command expects gets a *completion id* (``number``), under which the node delivers it. A call has
 two: one for the callee's invocation id, and one for its result.
@@ -21,18 +17,19 @@ from holdfast._handler.clock import NodeClock
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.open_calls import SAGA_BLOCK, CalleeId, OpenCall, OpenCalls
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
 from holdfast._values.target import checked_handler, result_target
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
-from holdfast.context import CallFuture, CallOptions, Future, Sent
-from holdfast.errors import Cancelled, TerminalError, UsageError
+from holdfast.context import CallOptions, Future, Sent
+from holdfast.errors import TerminalError, UsageError
 from holdfast.handler import Handler, HandlerDefinition, HandlerType
 from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL, MessageType
+from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
 _CALL = MessageType.CALL
@@ -45,7 +42,7 @@ class Calls(msgspec.Struct, eq=False):
     _invocation: Invocation
     _journal: Journal
     _runner: Runner
-    _cancellation: Cancellation
+    _open: OpenCalls
     _node: NodeClock
 
     # ---------------------------------------------------------------- results of existing invocations
@@ -82,6 +79,7 @@ class Calls(msgspec.Struct, eq=False):
         kwargs: Mapping[str, Any],
         idempotency_key: str | None,
         headers: Mapping[str, str] | None,
+        cancel_abandoned: bool | None = None,
     ) -> Any:
         journal = self._journal
         journal.check()
@@ -105,9 +103,13 @@ class Calls(msgspec.Struct, eq=False):
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
         future.invocation_id_future = invocation_id
-        journal.wait(id_number, invocation_id)
-        journal.wait(number, future)
-        self._cancellation.track(future)
+        if cancel_abandoned is None:
+            cancel_abandoned = self._definition.cancel_abandoned
+        task = self._runner.task_serial
+        call = OpenCall(self._open, definition.path, future, invocation_id, task, SAGA_BLOCK.get(), cancel_abandoned)
+        journal.wait(id_number, CalleeId(journal, call))
+        journal.wait(number, call)
+        self._open.add(call)
         return future
 
     def _headers(self, headers: Mapping[str, str] | None) -> list[pb.Header]:
@@ -193,18 +195,22 @@ class OptionsForCalls(CallOptions):
         delay: When | None,
         idempotency_key: str | None,
         headers: Mapping[str, str] | None,
+        cancel_abandoned: bool | None,
     ) -> None:
         self._calls = calls
         self._delay = delay
         self._idempotency_key = idempotency_key
         self._headers = headers
+        self._cancel_abandoned = cancel_abandoned
 
     def call(self, handler: Handler[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._delay is not None:
             raise TerminalError("delay is for send, not for call: sleep before the call, or send")
-        return self._calls.call(handler, args, kwargs, self._idempotency_key, self._headers)
+        return self._calls.call(handler, args, kwargs, self._idempotency_key, self._headers, self._cancel_abandoned)
 
     def send(self, handler: Handler[..., Any], /, *args: Any, **kwargs: Any) -> Sent:
+        if self._cancel_abandoned is not None:
+            raise UsageError(f"cancel_abandoned is for call, not for send, which nothing waits for, in {caller()}")
         return self._calls.send(handler, args, kwargs, self._delay, self._idempotency_key, self._headers)
 
 
@@ -253,36 +259,3 @@ def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwarg
         raise UsageError(f"{definition.path} can't be called with these arguments, in {caller()}: {error}") from error
     except ValueError as error:
         raise TerminalError(f"argument of {definition.path} can't be serialised: {error}") from error
-
-
-class Cancellation(msgspec.Struct, eq=False):
-    """Tracks the calls of one attempt, so that a cancellation can be propagated to them."""
-
-    _journal: Journal
-    _calls: list[CallFuture[Any]] = []  # msgspec gives each instance its own list
-    executed: bool = False
-
-    def track(self, call: CallFuture[Any]) -> None:
-        self._calls.append(call)
-
-    def ready(self) -> bool:
-        """Return whether the invocation ids of all pending calls are known."""
-        return all(call.done() or call.invocation_id.done() for call in self._calls)
-
-    def execute(self) -> bool:
-        """Cancel the pending calls and raise Cancelled at the awaited futures. Return False if there are none."""
-        journal = self._journal
-        journal.cancel_requested = False
-        self.executed = True
-        for call in self._calls:
-            if not call.done():
-                signal_cancel(journal, call.invocation_id.result())
-        waiters = list(journal.awaited())
-        for waiter in waiters:
-            waiter.fail(Cancelled())
-        return bool(waiters)
-
-
-def signal_cancel(journal: Journal, invocation_id: str) -> None:
-    message = pb.SendSignalCommandMessage(target_invocation_id=invocation_id, idx=SIGNAL_CANCEL, void=pb.Void())
-    journal.command(MessageType.SEND_SIGNAL, message)

@@ -12,7 +12,7 @@ from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
-from holdfast.errors import Cancelled, InvalidValue, TerminalError
+from holdfast.errors import InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
@@ -68,7 +68,7 @@ def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outco
             message = _issue_failure(journal, terminal, error)
         elif journal.cancel_pending:
             # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
-            message = _issue_failure(journal, Cancelled(), error)
+            message = _issue_failure(journal, journal.cancellation(), error)
         else:
             return error
     except TerminalError as problem:  # The result can't be serialised, or the output is too large.

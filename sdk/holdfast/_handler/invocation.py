@@ -119,6 +119,10 @@ class Invocation(msgspec.Struct, eq=False):
     def replaying(self) -> bool:
         return self._journal.replaying
 
+    @property
+    def rules(self) -> int:
+        return self._journal.rules
+
     def share_log(self, earlier: Invocation) -> None:
         """Take over what the steps of an earlier attempt have logged since it ended, and what they will log."""
         if self.logged is None:

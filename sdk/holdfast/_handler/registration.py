@@ -110,6 +110,7 @@ class ServiceBase:
         frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
         definition = HandlerDefinition(self.name, self.type, type, function, name, options, serdes, frame.f_locals)
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
+        definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
         own = check_interceptors(options.get("interceptors", ()), definition.path)
         definition.interceptors = (*self._interceptors, *own)
         retention = options.get("stream_retention", self.options.get("stream_retention"))

@@ -7,6 +7,7 @@ at the handler's own line, which the caller receives, instead of failing attempt
 from __future__ import annotations
 
 import math
+from asyncio import CancelledError
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
@@ -57,7 +58,7 @@ def from_failure(failure: pb.Failure) -> TerminalError:
 
 def terminal_cause(error: BaseException) -> TerminalError | None:
     """Return the TerminalError that ``error`` amounts to, or None. An exception group counts if all its members do, and
-    a cancellation takes precedence among them.
+    a cancellation takes precedence among them, unless it is that of the group's own task: asyncio puts failures first.
     """
     if isinstance(error, TerminalError):
         return as_failure(error)
@@ -67,7 +68,8 @@ def terminal_cause(error: BaseException) -> TerminalError | None:
     causes = [terminal_cause(member) for member in group.exceptions]
     if not all(causes):
         return None
-    return next((cause for cause in causes if isinstance(cause, Cancelled)), causes[0])
+    cancellations = (cause for cause in causes if isinstance(cause, Cancelled))
+    return next((each for each in cancellations if not isinstance(each, CancelledError)), causes[0])
 
 
 def _from_http_exception(error: Any) -> TerminalError | None:

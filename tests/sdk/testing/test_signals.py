@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -142,3 +143,87 @@ async def test_signal_to_an_unknown_or_ended_invocation_is_refused() -> None:
         with pytest.raises(IngressError, match="has ended and accepts no more signals") as ended:
             await engine.signal(run.id, "paid", "again")
         assert ended.value.code == 409
+
+
+# ---------------------------------------------------------------- futures that nothing reads
+
+
+async def by_wait(message: Any) -> list[str]:
+    done, _ = await asyncio.wait([message], timeout=60)
+    return [each.result() for each in done]
+
+
+async def by_a_task(message: Any) -> list[str]:
+    return await by_wait(asyncio.create_task(message, name="reader"))
+
+
+async def by_a_shield(message: Any) -> list[str]:
+    try:
+        return [await asyncio.wait_for(asyncio.shield(message), 60)]
+    except TimeoutError:
+        return []
+
+
+async def by_polling(message: Any) -> list[str]:
+    if message.done():
+        return [message.result()]
+    await asyncio.sleep(60)
+    return []
+
+
+async def by_looking_later(message: Any) -> list[str]:
+    await asyncio.sleep(60)
+    return [message.result()] if message.done() else []
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("read", [by_wait, by_a_task, by_a_shield, by_polling, by_looking_later])
+async def test_a_dropped_future_takes_no_signal(read, replay) -> None:
+    service = Service("inbox")
+
+    @service.handler
+    async def collect(ctx: Context) -> list[str]:
+        received: list[str] = []
+        ctx.signal("words", str)
+        await ctx.sleep(1)
+        while "c" not in received:
+            received += await read(ctx.signal("words", str))
+        return received
+
+    async with Engine([service], replay=replay) as engine:
+        listener = await engine.send(collect)
+        await engine.advance(150)
+        for word in "abc":
+            await engine.signal(listener.id, "words", word)
+        assert await listener.result() == ["a", "b", "c"]
+
+
+async def test_futures_that_are_awaited_together_take_signals_in_order() -> None:
+    service = Service("inbox")
+
+    @service.handler
+    async def collect(ctx: Context) -> list[int]:
+        for _ in range(30):  # The futures' numbers then wrap around in a set.
+            await asyncio.create_task(asyncio.sleep(0))
+        await ctx.sleep(60)
+        futures = [ctx.signal("number", int) for _ in range(4)]
+        await asyncio.wait(futures)
+        return [each.result() for each in futures]
+
+    async with Engine([service]) as engine:
+        listener = await engine.send(collect)
+        await engine.settle()
+        for number in range(4):
+            await engine.signal(listener.id, "number", number)
+        assert await listener.result() == [0, 1, 2, 3]
+
+
+async def test_unread_signals_are_reported_when_the_handler_ends(caplog: pytest.LogCaptureFixture) -> None:
+    async with Engine([talk]) as engine:
+        listener = await engine.send(plain, delay=10)
+        for name in ("nmber", "number", "number", "number", "number"):
+            await engine.signal(listener.id, name, 1)
+        assert await listener.result() == 2
+    assert "talk/plain ended without reading all signals that it had accepted" in caplog.text
+    assert "1 of 'nmber'" in caplog.text
+    assert "2 of 'number'" in caplog.text

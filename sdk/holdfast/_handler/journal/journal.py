@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from functools import lru_cache
 from threading import get_ident
@@ -43,11 +43,11 @@ from holdfast._handler.journal.mismatch import (
     is_same,
     same,
 )
-from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, rules_of
+from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, TASK_RULES, rules_of
 from holdfast._handler.journal.signals import Signals
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._sdk_logger import SdkLogger
-from holdfast.errors import AttemptStopped, JournalMismatch, NotDurable, Suspended, TerminalError
+from holdfast.errors import AttemptStopped, Cancelled, JournalMismatch, NotDurable, Suspended, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -93,6 +93,7 @@ class Journal:
 
     __slots__ = (
         "_awakeables",
+        "_cancel_signal",
         "_completed",
         "_list_items",
         "_next_completion_id",
@@ -139,6 +140,7 @@ class Journal:
         """The cancel signal was taken from the queue and is not yet raised in the handler."""
         self.cancels = 0
         """The number of cancel signals delivered."""
+        self._cancel_signal: pb.Notification | None = None  # the latest of them
         self.delivered = 0
         """The number of notifications delivered."""
         self.command_index: int = 0
@@ -224,12 +226,13 @@ class Journal:
         elif notification.signal_id == SIGNAL_CANCEL:
             self.cancel_requested = True
             self.cancels += 1
+            self._cancel_signal = notification
         else:
             self._create_signals().deliver(notification)
 
     def _create_signals(self) -> Signals:
         if self.signals is None:
-            self.signals = Signals()
+            self.signals = Signals(is_lazy=self.rules >= TASK_RULES)
         return self.signals
 
     def _deliver_completion(self, number: int, notification: pb.Notification) -> None:
@@ -325,7 +328,7 @@ class Journal:
     def signal(self, name: str, waiter: SignalWaiter) -> None:
         """Complete ``waiter`` with the next signal of that name."""
         self.check()
-        self._create_signals().wait_for_name(name, waiter)
+        self._create_signals().wait_for_name(name, waiter, self.delivered)
 
     def take_checkpoint(self, content: bytes) -> None:
         """Stop this attempt. The next one starts with ``content`` as its input and an otherwise empty journal."""
@@ -394,9 +397,21 @@ class Journal:
     @property
     def cancel_pending(self) -> bool:
         """Whether a cancellation has arrived but has not been raised in the handler yet."""
-        return self.cancel_requested or any(
-            not isinstance(each, tuple) and each.signal_id == SIGNAL_CANCEL for each in self.notifications
-        )
+        return self.cancel_requested or any(each.signal_id == SIGNAL_CANCEL for each in self._queued_signals())
+
+    def cancellation(self) -> Cancelled:
+        """Return a new error for the latest cancel signal that was delivered, or else for the first pending one."""
+        signal = self._cancel_signal or next(each for each in self._queued_signals() if each.signal_id == SIGNAL_CANCEL)
+        return cancellation_error(signal)
+
+    def unread_signals(self) -> Counter[str]:
+        """Count, by name, the signals that have arrived and that the handler has not read."""
+        unread = Counter(each.signal_name for each in self._queued_signals() if each.signal_name)
+        return unread if self.signals is None else unread + self.signals.unread()
+
+    def _queued_signals(self) -> list[pb.Notification]:
+        queued = list(self.notifications)  # The event loop may append while a `def` handler runs.
+        return [each for each in queued if not isinstance(each, tuple) and not each.HasField("completion_id")]
 
     # ---------------------------------------------------------------- ownership
 
@@ -484,6 +499,15 @@ class Journal:
         failure = JournalMismatch(text, position + 1, code, name)
         self.failure, self.owner = failure, 0
         return failure
+
+
+def cancellation_error(signal: pb.Notification) -> Cancelled:
+    """Return the error that a cancel signal raises in the handler. A signal that holds a failure names its reason."""
+    if not signal.HasField("failure"):
+        return Cancelled()
+    error = Cancelled(signal.failure.message, code=signal.failure.code)
+    error.metadata = {item.key: item.value for item in signal.failure.metadata}
+    return error
 
 
 @lru_cache(maxsize=1_024)

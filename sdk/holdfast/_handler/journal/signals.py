@@ -1,17 +1,23 @@
 """The signals of one attempt: awakeables, which have an index, and signals with a name.
 
-A signal may arrive before or after the handler asks for it, so each side waits here for the other.
+A signal may arrive before or after the handler asks for it, so each side waits here for the other. A named signal goes
+to the oldest future that is awaited, or else waits until the handler awaits or inspects one. A future that the handler
+has dropped, as after ``asyncio.wait`` with a timeout, therefore takes none. Under `FUTURE_RULES` it does.
 
-A *signal* is a value sent to a running invocation. An *awakeable* is a future that outside code completes once, by its
-id; a name can receive many signals. A *checkpoint* restarts the handler with an empty journal, so it must record which
-signals were consumed.
+Futures that are created together, with no notification in between, may be read in any order: each passes over one
+signal for each earlier one that the handler has not touched yet. Those signals stay available.
+
+An awakeable is completed once, by its id; a name can receive many signals. A checkpoint restarts the handler with an
+empty journal, so it must record which signals were consumed.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from functools import lru_cache
+
+import msgspec
 
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
@@ -22,34 +28,117 @@ SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
 
 
+class NamedSignals:
+    """The signals of one name, and the futures that expect them."""
+
+    __slots__ = ("_arrived", "_available", "_created_at", "_futures", "_taken", "_untouched", "_waiting", "is_lazy")
+
+    def __init__(self, is_lazy: bool) -> None:
+        self.is_lazy = is_lazy
+        """Whether a future takes a signal only while it is read; false under `FUTURE_RULES`."""
+        self._arrived = 0
+        self._available: deque[tuple[int, pb.Notification]] = deque()  # Each with its position among those arrived.
+        self._taken: dict[int, SignalWaiter] = {}  # By the position of its signal.
+        self._futures = 0
+        self._waiting: dict[int, tuple[_Source, SignalWaiter]] = {}  # The futures that expect a signal, by number.
+        self._created_at = -1  # `Journal.delivered` when the latest future was created.
+        self._untouched: set[int] = set()  # The futures created then that the handler has not awaited or inspected.
+
+    def add_future(self, waiter: SignalWaiter, delivered: int) -> None:
+        self._futures += 1
+        if delivered != self._created_at:
+            self._created_at, self._untouched = delivered, set()
+        source = _Source(self, self._futures, self._untouched)
+        if self.is_lazy:
+            self._untouched.add(source.number)
+            waiter.source = source
+        elif self.expect(source, waiter):
+            self.match()
+
+    def add_signal(self, signal: pb.Notification) -> None:
+        self._available.append((self._arrived, signal))
+        self._arrived += 1
+        self.match()
+
+    def expect(self, source: _Source, waiter: SignalWaiter) -> bool:
+        self._waiting[source.number] = source, waiter
+        return bool(self._available)
+
+    def match(self) -> None:
+        if self._available:
+            self._drop_idle()
+            for number in sorted(self._waiting):
+                self.take(*self._waiting[number])
+
+    def take(self, source: _Source, waiter: SignalWaiter) -> None:
+        if not self._available or not waiter.is_pending:
+            return
+        passed_over = sum(number < source.number for number in source.untouched)
+        if passed_over < len(self._available):
+            position, signal = self._available[passed_over]
+            del self._available[passed_over]
+            self._taken[position] = waiter
+            waiter.noticed = self.is_lazy or waiter.awaited
+            waiter.source = None
+            waiter.complete(signal)
+
+    def awaited(self) -> list[SignalWaiter]:
+        self._drop_idle()
+        return [waiter for _, waiter in self._waiting.values() if waiter.awaited]
+
+    def _drop_idle(self) -> None:
+        for number, (_, waiter) in list(self._waiting.items()):
+            if not waiter.is_pending or (self.is_lazy and not waiter.awaited):
+                del self._waiting[number]
+
+    def read_positions(self) -> set[int]:
+        """Return the positions of the signals that the handler has awaited or inspected since they arrived."""
+        return {position for position, waiter in self._taken.items() if waiter.noticed}
+
+    def count_unread(self) -> int:
+        return self._arrived - len(self.read_positions())
+
+
+class _Source(msgspec.Struct, eq=False):
+    """The `SignalSource` of one future. The future passes itself, since a reference to it would form a cycle."""
+
+    signals: NamedSignals
+    number: int
+    untouched: set[int]  # Shared by the futures that were created together.
+
+    def take(self, waiter: SignalWaiter) -> None:
+        self.untouched.discard(self.number)
+        self.signals.match()
+        self.signals.take(self, waiter)
+
+    def expect(self, waiter: SignalWaiter) -> bool:
+        self.untouched.discard(self.number)
+        return self.signals.expect(self, waiter)
+
+    def match(self) -> None:
+        self.signals.match()
+
+
 class Signals:
     """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
-    __slots__ = ("_awakeables", "_early_awakeables", "_early_named", "_named", "_taken")
+    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named")
 
-    def __init__(self) -> None:
+    def __init__(self, is_lazy: bool) -> None:
+        self._is_lazy = is_lazy
         self._awakeables: dict[int, Waiter] = {}
         self._early_awakeables: dict[int, pb.Notification] = {}
-        self._named: dict[str, deque[SignalWaiter]] = {}
-        self._early_named: dict[str, deque[pb.Notification]] = {}
-        self._taken: dict[str, list[SignalWaiter]] = {}  # The waiters that received a signal, by name, in order.
+        self._named: dict[str, NamedSignals] = {}
+        self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
 
     def deliver(self, signal: pb.Notification) -> None:
-        """Deliver a signal to the first waiter that is still pending, or buffer it."""
-        if signal.HasField("signal_id"):
-            awakeable = self._awakeables.pop(signal.signal_id, None)
-            if awakeable is None:
-                self._early_awakeables.setdefault(signal.signal_id, signal)
-            else:
-                awakeable.complete(signal)
-            return
-        waiters = self._named.get(signal.signal_name)
-        while waiters:
-            waiter = waiters.popleft()
-            if not waiter.done():
-                self._hand_over(signal, waiter)
-                return
-        self._early_named.setdefault(signal.signal_name, deque()).append(signal)
+        """Deliver a signal to its waiter, or buffer it."""
+        if not signal.HasField("signal_id"):
+            self._of_name(signal.signal_name).add_signal(signal)
+        elif (awakeable := self._awakeables.pop(signal.signal_id, None)) is not None:
+            awakeable.complete(signal)
+        else:
+            self._early_awakeables.setdefault(signal.signal_id, signal)
 
     def wait_for_awakeable(self, index: int, waiter: Waiter) -> None:
         early = self._early_awakeables.pop(index, None)
@@ -58,40 +147,44 @@ class Signals:
         else:
             waiter.complete(early)
 
-    def wait_for_name(self, name: str, waiter: SignalWaiter) -> None:
-        early = self._early_named.get(name)
-        if early:
-            self._hand_over(early.popleft(), waiter)
-        else:
-            self._named.setdefault(name, deque()).append(waiter)
+    def wait_for_name(self, name: str, waiter: SignalWaiter, delivered: int) -> None:
+        """``delivered`` is the number of notifications delivered so far."""
+        named = self._of_name(name)
+        named.add_future(waiter, delivered)
+        if waiter.is_pending:
+            self._asked.setdefault(name, named)
 
-    def _hand_over(self, signal: pb.Notification, waiter: SignalWaiter) -> None:
-        self._taken.setdefault(signal.signal_name, []).append(waiter)
-        waiter.noticed = waiter.awaited
-        waiter.complete(signal)
+    def _of_name(self, name: str) -> NamedSignals:
+        named = self._named.get(name)
+        if named is None:
+            named = self._named[name] = NamedSignals(self._is_lazy)
+        return named
 
     def awaited(self) -> Iterator[Waiter]:
         for waiter in self._awakeables.values():
             if waiter.awaited:
                 yield waiter
-        for waiters in self._named.values():
-            yield from (waiter for waiter in waiters if waiter.awaited)
+        for named in self._asked.values():
+            yield from named.awaited()
 
     def awaited_ids(self) -> SignalIds:
         indexes = [index for index, waiter in self._awakeables.items() if waiter.awaited] if self._awakeables else ()
-        if not self._named:
+        if not self._asked:
             return tuple(indexes), ()
-        names = [name for name, waiters in self._named.items() if any(waiter.awaited for waiter in waiters)]
-        return tuple(indexes), tuple(names)
+        return tuple(indexes), tuple(name for name, named in self._asked.items() if named.awaited())
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which named signals the handler has awaited or inspected since they arrived."""
-        for name, waiters in self._taken.items():
-            taken = max((position + 1 for position, waiter in enumerate(waiters) if waiter.noticed), default=0)
-            checkpoint.signals[name] = taken
-            for position in range(taken):
-                if not waiters[position].noticed:
-                    checkpoint.unread_signals.add(name=name, position=position)
+        for name, named in self._named.items():
+            if read := named.read_positions():
+                checkpoint.signals[name] = taken = max(read) + 1
+                for position in range(taken):
+                    if position not in read:
+                        checkpoint.unread_signals.add(name=name, position=position)
+
+    def unread(self) -> Counter[str]:
+        """Count, by name, the delivered signals that the handler has not read."""
+        return Counter({name: named.count_unread() for name, named in self._named.items()})
 
 
 @lru_cache(maxsize=64)

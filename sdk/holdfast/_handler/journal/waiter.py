@@ -29,7 +29,26 @@ class SignalWaiter(Waiter, Protocol):
 
     noticed: bool
     """Whether the handler has awaited or inspected the signal since it arrived."""
+    source: SignalSource | None
+    """Where it asks for its signal when the handler reads or awaits it; None if it does not have to ask."""
 
-    def done(self) -> bool:
-        """Return whether it accepts no signal any more, for example after a timeout."""
+    @property
+    def is_pending(self) -> bool:
+        """Whether it still accepts a signal. Unlike ``done()``, asking for this does not count as reading."""
+        ...
+
+
+class SignalSource(Protocol):
+    """The signals of one name, as one future sees them."""
+
+    def take(self, waiter: SignalWaiter) -> None:
+        """Complete the future now if a signal is available: the handler is reading it."""
+        ...
+
+    def expect(self, waiter: SignalWaiter) -> bool:
+        """Complete the future with a signal that arrives while it is awaited. Return whether `match` has work to do."""
+        ...
+
+    def match(self) -> None:
+        """Hand the available signals to the futures that are awaited, oldest first."""
         ...

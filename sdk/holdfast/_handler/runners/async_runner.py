@@ -16,17 +16,21 @@ from contextvars import Context, copy_context
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from holdfast._handler.calls import Cancellation
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.open_calls import OpenCalls
+from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
+from holdfast._handler.runners.task_cancellation import TaskCancellation
+from holdfast._handler.runners.tasks import DurableTask
 from holdfast._values.wire import VOID, Decode, decode_none
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, set_running_loop
+from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
 
 T = TypeVar("T")
 
@@ -40,7 +44,17 @@ _TASK_GROUP_ADVICE = (
 class AsyncRunner:
     """The `Runner` of an ``async def`` handler."""
 
-    __slots__ = ("_cancellation", "_journal", "_loop", "_main", "_must_yield", "outcome")
+    __slots__ = (
+        "_awaits_cancel",
+        "_calls",
+        "_cancellation",
+        "_ending",
+        "_journal",
+        "_loop",
+        "_main",
+        "_must_yield",
+        "outcome",
+    )
 
     should_suspend = False
 
@@ -49,19 +63,33 @@ class AsyncRunner:
         invocation: Invocation,
         journal: Journal,
         clock: HandlerClock,
-        cancellation: Cancellation,
+        calls: OpenCalls,
         must_yield: Callable[[], bool],
     ) -> None:
         self._journal = journal
-        self._cancellation = cancellation
+        self._calls = calls
+        self._cancellation: TaskCancellation | None = None
         self._must_yield = must_yield
         self._loop = InvocationLoop(invocation, clock)
-        self._main: asyncio.Task[Any] | None = None
+        self._main: DurableTask[Any] | None = None
+        self._ending: Outcome | None = None  # How the main task has ended, while the handler winds down.
+        self._awaits_cancel = False  # The handler has failed, and ends by a cancellation that is still queued.
         self.outcome: Outcome | None = None
 
     @property
     def is_blocked(self) -> bool:
         return not self._loop.paused
+
+    @property
+    def task_serial(self) -> int:
+        task: Any = asyncio.current_task(self._loop) if self._loop.has_created_tasks else None
+        return 0 if task is None else task.serial  # type: ignore[no-any-return]
+
+    @property
+    def cancellation(self) -> TaskCancellation:
+        if self._cancellation is None:
+            self._cancellation = TaskCancellation(self._journal, self._loop, self._calls)
+        return self._cancellation
 
     def yield_point(self) -> AsyncFuture[None]:
         future = self.future(decode_none)
@@ -104,13 +132,17 @@ class AsyncRunner:
         try:
             if loop.ready:
                 loop.run()
-            while journal.notifications and not (main.done() or loop.paused) and journal.failure is None:
+            while not (main.done() and self._wind_down(main)):
+                if not journal.notifications or loop.paused or journal.failure is not None:
+                    break
                 if journal.known_left and self._must_yield():
                     loop.paused = True
                     break
                 journal.deliver_next()
+                if loop.anyio_scopes is not None:
+                    loop.anyio_scopes.resume()
                 loop.run()
-                if journal.cancel_requested and self._cancellation.ready():
+                if journal.cancel_requested and self._calls.are_ids_known:
                     self._cancel(main)
         except (SystemExit, KeyboardInterrupt) as error:
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
@@ -124,24 +156,53 @@ class AsyncRunner:
             if loop.paused:
                 del main  # as below
                 return False
-            if main.done():
-                self.outcome = self._ended(main)
-            elif type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
+            if not main.done() and type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
                 self.outcome = Outcome(error=_deadlock_error(main))
         del main  # an error may hold this frame: see InvocationLoop.run
         return True
 
-    def _cancel(self, main: asyncio.Task[Any]) -> None:
-        """Raise Cancelled at the awaited futures.
-
-        The main task itself is cancelled if it awaits something like an event, or a task that swallowed the error.
-        """
-        cancelled = self._cancellation.execute()
-        self._loop.run()
-        if not main.done() and (not cancelled or next(self._journal.awaited(), None) is None):
-            main.cancel()
+    def _cancel(self, main: DurableTask[Any]) -> None:
+        self._journal.cancel_requested = False
+        if self._journal.rules >= TASK_RULES:
+            self.cancellation.deliver(main)
+        else:
+            # The main task is cancelled only if it awaits something like an event, or a task that swallowed the error.
+            failed = self._calls.fail_awaited_futures()
             self._loop.run()
+            if not main.done() and (not failed or next(self._journal.awaited(), None) is None):
+                main.cancel()
+                self._loop.run()
         del main  # as in `run`
+
+    def _wind_down(self, main: DurableTask[Any]) -> bool:
+        """End the work that outlives the main task. When none is left, set `outcome` and return True."""
+        journal, calls = self._journal, self._calls
+        outcome = self._ending or self._ended(main)
+        del main  # as in `run`
+        if self._loop.paused:
+            self._ending = outcome
+            return False
+        if journal.failure is None and (calls.calls or journal.cancels or outcome.error is not None):
+            if journal.rules >= TASK_RULES and is_retried(outcome) and journal.cancel_pending:
+                outcome = as_cancelled(outcome, journal)
+                self._awaits_cancel = True
+            self._ending = outcome
+            if not is_retried(outcome) and not self._has_ended_work():
+                return False
+        self.outcome = outcome
+        return True
+
+    def _has_ended_work(self) -> bool:
+        """Cancel the tasks and calls that must not outlive the handler, and return whether that is complete."""
+        journal = self._journal
+        if journal.rules >= TASK_RULES:
+            is_cancelled = journal.cancels > journal.cancel_requested
+            if self._awaits_cancel and not is_cancelled:
+                return False
+            if is_cancelled and not self.cancellation.cancel_leftovers() and not self._is_stuck():
+                return False
+        self._calls.abandon_all()
+        return self._calls.are_cancels_sent
 
     def _is_stuck(self) -> bool:
         """Return whether the handler waits, but not for anything durable."""
@@ -149,8 +210,8 @@ class AsyncRunner:
 
     def _ended(self, main: asyncio.Task[Any]) -> Outcome:
         if main.cancelled():
-            if self._cancellation.executed:
-                return Outcome(error=Cancelled())
+            if self._journal.cancels > self._journal.cancel_requested:
+                return Outcome(error=_raised_cancellation(main) or self._journal.cancellation())
             advice = _TASK_GROUP_ADVICE if sys.version_info < (3, 13) else ""
             message = f"the handler was cancelled by its own code (asyncio.CancelledError){advice}"
             return Outcome(error=RuntimeError(message))
@@ -161,9 +222,24 @@ class AsyncRunner:
         if self._main is None:
             return
         ended = self.outcome is not None
-        self._main = self.outcome = None  # Break the reference cycle: error, handler frames, context, this runner.
+        # Break the reference cycle: error, handler frames, context, this runner.
+        self._main = self.outcome = self._ending = self._cancellation = None
         self._journal.close()
+        if self._calls.calls:
+            self._calls.close()
         self._loop.close(reports_errors=ended)
+
+
+def _raised_cancellation(main: asyncio.Task[Any]) -> Cancelled | None:
+    """Return the error that ended a cancelled task, which shows where it waited, unless it is a plain one."""
+    try:
+        main.result()
+    except asyncio.CancelledError as error:
+        if isinstance(error, Cancelled):
+            return error
+    finally:
+        del main  # as in `AsyncRunner.run`
+    return None
 
 
 def _deadlock_error(main: asyncio.Task[Any]) -> NotDurable:
@@ -198,7 +274,7 @@ else:
 class AsyncFuture(_Future[T]):
     """An asyncio future with a deterministic hash, completed by a notification from the journal."""
 
-    __slots__ = ("decode", "number")  # The runner sets them, which saves a constructor written in Python.
+    __slots__ = ("decode", "is_step", "number")  # The runner sets them, which saves a constructor written in Python.
 
     decode: Decode[T]
     number: int
@@ -208,6 +284,17 @@ class AsyncFuture(_Future[T]):
     @property
     def awaited(self) -> bool:
         return has_callbacks(self)
+
+    @property
+    def has_readers(self) -> bool:
+        return has_readers(self)
+
+    def cancel(self, msg: Any = None) -> bool:
+        if not _PLAIN_FUTURE.cancel(self, msg):
+            return False
+        if self.on_cancel is not None:
+            self.on_cancel()
+        return True
 
     def complete(self, notification: pb.Notification) -> None:
         if self.done():
@@ -244,9 +331,22 @@ class AsyncFuture(_Future[T]):
 
 
 class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
-    """Records every way in which a handler can learn that the signal has arrived."""
+    """Takes its signal when the handler awaits or inspects it, and records that the handler has noticed it."""
+
+    @property
+    def is_pending(self) -> bool:
+        return not _PLAIN_FUTURE.done(self)
+
+    @property
+    def awaited(self) -> bool:
+        return has_callbacks(self) if self.source is None else has_readers(self)
+
+    def set_name(self, name: object) -> None:
+        """Do nothing. `InvocationLoop.create_task` returns this future, and asyncio may give it a task's name."""
 
     def done(self) -> bool:
+        if self.source is not None:
+            self.source.take(self)
         done = _PLAIN_FUTURE.done(self)
         self.noticed |= done
         return done
@@ -261,8 +361,11 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
         return super().exception()
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        self.done()
+        self.noticed |= not self.is_pending
         super().add_done_callback(fn, context=context or copy_context())
+        # `asyncio.wait` adds its callbacks in the order of a set, so the signals are handed out afterwards.
+        if self.source is not None and self.source.expect(self):
+            self.get_loop().call_soon(self.source.match)
 
     def __await__(self) -> Generator[Any, None, T]:
         self.done()

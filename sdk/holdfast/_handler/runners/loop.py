@@ -18,7 +18,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from math import ceil
-from random import Random
 from threading import get_ident
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
@@ -28,7 +27,11 @@ import msgspec
 
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.abandoned_generators import report_abandoned
+from holdfast._handler.runners.anyio_scopes import AnyioScopes
+from holdfast._handler.runners.runner import SignalFuture
+from holdfast._handler.runners.tasks import DurableTask, TaskCoroutine
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
@@ -41,6 +44,7 @@ from holdfast_proto.asyncio_internals import (
     run_timer,
     running_loop,
     set_running_loop,
+    shielded_future,
     sleeping_future,
 )
 
@@ -59,9 +63,6 @@ CALLBACKS_PER_CLOCK_CHECK = 16_384
 UNWIND_AWAITS_MAX = 1_000
 """Most awaits that are interrupted in one coroutine while it unwinds. Only one that catches BaseException in a loop has
 more."""
-_PATH_HASH_BITS, _PATH_RANK_MAX = 48, 0xFFFF
-_PATH_MODULUS, _PATH_MULTIPLIER = 2**48 - 59, 0x9E37_79B9_7F4B
-"""A prime, and a large factor. Changing either changes the references of work that is repeated after a restore."""
 _UNWINDING = "this attempt has ended: the handler is unwinding, and nothing more is recorded"
 INLINE_EXECUTOR: ContextVar[bool] = ContextVar("holdfast_inline_executor", default=False)
 """Whether ``run_in_executor`` calls its function at once; see `holdfast.adapters.inline_executor`."""
@@ -72,28 +73,6 @@ class BusyLoop(Exception):
 
 
 logger = SdkLogger()
-
-
-class DurableTask(asyncio.Task[T]):
-    """A task with a deterministic hash, because asyncio stores tasks in sets and cancels them in set order."""
-
-    number = 0
-    """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
-    numbers of different invocations would collide, and the set remembers the hash that it has seen."""
-    path = 0
-    """Identifies the task by its creator's path and its position among that task's children; 0 for the main task.
-    Unlike `number`, it does not depend on the order in which tasks proceed. See ``task`` in `pb.CallCommandMessage`."""
-    children = 0
-    random: Random | None = None
-    """The task's generator for ``ctx.random``, from its first use on."""
-
-    def __hash__(self) -> int:
-        return self.number or id(self) >> 4
-
-    def next_child_path(self) -> int:
-        self.children += 1
-        rank = min((self.path >> _PATH_HASH_BITS) + self.children, _PATH_RANK_MAX)
-        return rank << _PATH_HASH_BITS | (self.path * _PATH_MULTIPLIER + self.children) % _PATH_MODULUS
 
 
 def current_durable_task() -> DurableTask[Any] | None:
@@ -141,7 +120,11 @@ class InvocationLoop(CustomLoop):
         self.has_created_tasks = False
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None
-        self._tasks: dict[asyncio.Task[Any], Context] = {}  # The main task, and all others that are not done.
+        self._tasks: dict[Any, Context] = {}  # The main task, and all others that are not done.
+        self.shields: dict[asyncio.Future[Any], asyncio.Future[Any]] = {}
+        """What each pending future of ``asyncio.shield`` protects."""
+        self.anyio_scopes: AnyioScopes | None = None
+        """None until anyio cancels a task."""
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
         self._thread = get_ident()
         self._closed = False
@@ -149,13 +132,27 @@ class InvocationLoop(CustomLoop):
 
     # ---------------------------------------------------------------- for the runner
 
-    def start(self, coroutine: Coroutine[Any, Any, T], context: Context) -> asyncio.Task[T]:
+    def start(self, coroutine: Coroutine[Any, Any, T], context: Context) -> DurableTask[T]:
         """Create the handler's main task."""
-        self._main = task = DurableTask(coroutine, loop=self, name="handler", context=context)
+        steps: Any = TaskCoroutine(coroutine, coroutine.send, coroutine.throw)
+        task: DurableTask[T] = DurableTask(steps, loop=self, name="handler", context=context)
         # The hash is the same on replay, differs between invocations, and is never 0, which means unassigned.
         task.number = self.invocation.random_seed | 1
-        self._tasks[task] = context
+        self._main, self._tasks[task] = task, context
         return task
+
+    def live_tasks(self) -> dict[int, DurableTask[Any]]:
+        """Return the tasks that are not done, by their serial, oldest first."""
+        return {task.serial: task for task in self._tasks if not task.done()}
+
+    def context_of(self, task: DurableTask[Any]) -> Context:
+        return self._tasks[task]
+
+    @property
+    def anyio(self) -> AnyioScopes:
+        if self.anyio_scopes is None:
+            self.anyio_scopes = AnyioScopes(self, self.ready, is_ordered=self.invocation.rules >= TASK_RULES)
+        return self.anyio_scopes
 
     def run(self) -> None:
         """Run callbacks until none is ready or the loop is `paused`. This must be the running loop. Raises BusyLoop.
@@ -202,6 +199,10 @@ class InvocationLoop(CustomLoop):
                 exit_handlers(outer, entered)
         self._tasks.clear()
         self.ready.clear()
+        self.shields.clear()
+        if self.anyio_scopes is not None:
+            self.anyio_scopes.close()
+            self.anyio_scopes = None
 
     def _unwind(self, main: asyncio.Task[Any]) -> None:
         """Raise Suspended in each task, in the main task last. No callback runs, so no task sees another one end."""
@@ -269,7 +270,12 @@ class InvocationLoop(CustomLoop):
         return self._clock.time_ms() / 1000
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self)
+        future: asyncio.Future[Any] = asyncio.Future(loop=self)
+        inner = shielded_future(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+        if inner is not None:
+            self.shields[future] = inner
+            future.add_done_callback(self.shields.pop)
+        return future
 
     def create_task(
         self,
@@ -282,20 +288,26 @@ class InvocationLoop(CustomLoop):
         creator = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
         if creator.f_code.co_name in ("_ensure_future", "ensure_future"):
             _check_order(creator)
-        self.last_number = number = self.last_number + 1
         if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
+            if isinstance(coro, SignalFuture) and coro.source is not None:
+                return cast("asyncio.Task[T]", coro)  # A task would take a signal even if nothing read its result.
             coro = _awaited(cast("asyncio.Future[T]", coro))
+        elif not asyncio.iscoroutine(coro):
+            raise TypeError(f"a coroutine was expected, got {coro!r}")
+        self.last_number = number = self.last_number + 1
+        steps: Any = TaskCoroutine(coro, coro.send, coro.throw)
         if context is None:
             context = copy_context()
         if self._closed:
             options = {}  # An eager task would run. This one is unwound before its first line.
         task: DurableTask[T] = DurableTask(
-            coro, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
+            steps, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
         )
-        task.number = number
+        task.number = task.serial = number
         parent = asyncio.current_task(self) or self._main
         if isinstance(parent, DurableTask):
             task.path, self.has_created_tasks = parent.next_child_path(), True
+            task.creator = parent.serial
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         return task

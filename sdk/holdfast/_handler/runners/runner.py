@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from holdfast._handler.diagnostics.location import innermost, is_installed
+from holdfast._handler.journal.waiter import SignalSource
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import Decode, from_failure
 from holdfast.context import Awakeable, CallFuture, Future
@@ -45,6 +46,10 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     awakeable_id: str
     decode_failure: Callable[[pb.Failure], Exception] = staticmethod(from_failure)
     """Converts a recorded failure. A step that declares exceptions replaces it."""
+    on_cancel: Callable[[], None] | None = None
+    """Called when the handler cancels the future. It is set for a call, until the result arrives."""
+    is_step: bool
+    """Set only for a step."""
 
     @property
     def invocation_id(self) -> Future[str]:
@@ -57,6 +62,11 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     @property
     @abstractmethod
     def awaited(self) -> bool: ...
+
+    @property
+    @abstractmethod
+    def has_readers(self) -> bool:
+        """Whether a task waits for the result, and is left to asyncio to cancel."""
 
     @abstractmethod
     def complete(self, notification: pb.Notification) -> None: ...
@@ -72,6 +82,11 @@ class SignalFuture(DurableFuture[T]):
     """The future of a named signal. A checkpoint delivers the signal again unless the handler has noticed it."""
 
     noticed = False
+    source: SignalSource | None = None
+
+    @property
+    @abstractmethod
+    def is_pending(self) -> bool: ...
 
 
 _PLAIN = (str, bytes, int, float, list, tuple, dict, set)
@@ -182,6 +197,11 @@ class Runner(Protocol):
     @property
     def should_suspend(self) -> bool:
         """Whether this blocked handler holds a thread that another handler is waiting for."""
+        ...
+
+    @property
+    def task_serial(self) -> int:
+        """The `DurableTask.serial` of the running task; 0 for the handler's main task or thread."""
         ...
 
     def start(

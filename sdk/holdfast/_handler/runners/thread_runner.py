@@ -21,14 +21,16 @@ from enum import Enum, auto
 from threading import Lock
 from typing import Any, TypeVar
 
-from holdfast._handler.calls import Cancellation
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.open_calls import OpenCalls
+from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
 from holdfast._handler.threads import Job, WorkerThreads
-from holdfast._values.wire import VOID, Decode, decode_none
-from holdfast.errors import AttemptStopped, NotDurable, Suspended
+from holdfast._values.wire import VOID, Decode, decode_invocation_id, decode_none
+from holdfast.errors import AttemptStopped, Cancelled, NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
 
@@ -46,9 +48,11 @@ class ThreadRunner:
 
     __slots__ = (
         "_awaits",
-        "_cancellation",
+        "_calls",
         "_function",
+        "_interruption",
         "_invocation",
+        "_is_shielding",
         "_journal",
         "_must_yield",
         "_on_blocked",
@@ -59,11 +63,13 @@ class ThreadRunner:
         "outcome",
     )
 
+    task_serial = 0
+
     def __init__(
         self,
         invocation: Invocation,
         journal: Journal,
-        cancellation: Cancellation,
+        calls: OpenCalls,
         threads: WorkerThreads,
         on_blocked: Callable[[], None],
         must_yield: Callable[[], bool],
@@ -71,7 +77,7 @@ class ThreadRunner:
     ) -> None:
         self._invocation = invocation
         self._journal = journal
-        self._cancellation = cancellation
+        self._calls = calls
         self._threads = threads
         self._on_blocked = on_blocked
         self._must_yield = must_yield
@@ -79,6 +85,8 @@ class ThreadRunner:
         self._function = function
         self._state = _State.RUNNING
         self._awaits: BlockingFuture[Any] | None = None
+        self._is_shielding = False  # A cancellation ends the wait for `_awaits`, but leaves that future alone.
+        self._interruption: Cancelled | None = None  # That cancellation, until the thread raises it.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -129,18 +137,36 @@ class ThreadRunner:
             if self._yielded:
                 return
             journal.deliver_next()
-            if journal.cancel_requested and self._cancellation.ready():
-                journal.enter()
-                self._cancellation.execute()
-                journal.leave()
-            if self._awaits is not None and self._awaits.done():
+            if journal.cancel_requested and self._calls.are_ids_known:
+                self._cancel()
+            if self._interruption is not None or (self._awaits is not None and self._awaits.done()):
                 self._state = _State.RUNNING
                 self._wake.release()
                 return
         self._on_blocked()
 
+    def _cancel(self) -> None:
+        """Cancel the handler's calls, and raise Cancelled where it waits."""
+        journal, awaits = self._journal, self._awaits
+        assert awaits is not None, "the handler is blocked"
+        journal.cancel_requested = False
+        journal.enter()
+        try:
+            if journal.rules < TASK_RULES:
+                self._calls.fail_awaited_futures()
+                return
+            self._calls.pass_on_cancellation(lambda call: self._is_shielding and call.future is awaits)
+        finally:
+            journal.leave()
+        if self._is_shielding:
+            self._interruption = journal.cancellation()
+        else:
+            awaits.fail(journal.cancellation())
+
     def close(self) -> None:
         self._journal.close()
+        if self._calls.calls:
+            self._calls.close()
         if self._state is _State.ENDED:
             self.outcome = None  # Break the reference cycle: error, handler frames, context, this runner.
         if self._state is _State.BLOCKED:
@@ -166,8 +192,13 @@ class ThreadRunner:
         if journal.closed:
             return
         journal.enter()
+        outcome: Outcome | None
         try:
-            self.outcome = Outcome(value=function(*args, **kwargs))
+            try:
+                outcome = Outcome(value=function(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - it is handed to the attempt
+                outcome = Outcome(error=error)
+            self.outcome = self._wind_down(outcome) if self._calls.calls and journal.failure is None else outcome
         except Suspended:
             pass  # The attempt has already ended, so the outcome is not needed.
         except (Exception, AttemptStopped) as error:  # noqa: BLE001 - it is handed to the attempt
@@ -176,6 +207,33 @@ class ThreadRunner:
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
         finally:
             journal.leave()
+            outcome = None  # The traceback of its error holds this frame.
+
+    def _wind_down(self, outcome: Outcome) -> Outcome:
+        """Cancel the calls that must not outlive the handler, and return how it ends."""
+        journal, calls = self._journal, self._calls
+        if is_retried(outcome):
+            if journal.rules < TASK_RULES or not journal.cancel_pending:
+                return outcome
+            outcome = as_cancelled(outcome, journal)
+            calls.pass_on_cancellation(lambda _: False)
+        calls.abandon_all()
+        for call in list(calls.calls):
+            while call.is_cancelled and not call.callee:
+                call.id_future = self.future(decode_invocation_id)  # The handler may have cancelled its own.
+                self.wait(call.id_future)
+        return outcome
+
+    def wait_shielded(self, future: BlockingFuture[Any]) -> None:
+        """Block until ``future`` is done. A cancellation raises Cancelled, but does not affect the future's work."""
+        self._is_shielding = True
+        try:
+            self.wait(future)
+        finally:
+            self._is_shielding = False
+        if self._interruption is not None:
+            interruption, self._interruption = self._interruption, None
+            raise interruption
 
     def wait(self, future: BlockingFuture[Any]) -> None:
         """Block until ``future`` is done."""
@@ -218,6 +276,8 @@ class BlockingFuture(DurableFuture[T]):
         if self._done:
             return False
         self.fail(asyncio.CancelledError(msg) if msg is not None else asyncio.CancelledError())
+        if self.on_cancel is not None:
+            self.on_cancel()
         return True
 
     # ---------------------------------------------------------------- as a waiter of the journal
@@ -225,6 +285,10 @@ class BlockingFuture(DurableFuture[T]):
     @property
     def awaited(self) -> bool:
         return not self._done and self._runner.awaits(self)
+
+    @property
+    def has_readers(self) -> bool:
+        return False
 
     def complete(self, notification: pb.Notification) -> None:
         if self._done:
@@ -269,14 +333,21 @@ class BlockingFuture(DurableFuture[T]):
 
 
 class BlockingSignalFuture(BlockingFuture[T], SignalFuture[T]):
-    """Records whether the handler has learned that the signal has arrived."""
+    """Takes its signal when the handler waits for it or inspects it, and records that the handler has noticed it."""
+
+    @property
+    def is_pending(self) -> bool:
+        return not self._done
 
     def done(self) -> bool:
+        if self.source is not None:
+            self.source.take(self)
         self.noticed |= self._done
         return self._done
 
     def result(self) -> T:
-        self.done()
+        if not self.done() and self.source is not None:
+            self.source.expect(self)
         return super().result()
 
 

@@ -1,0 +1,216 @@
+"""The tasks of a handler, and how an invocation's cancellation is raised in them.
+
+asyncio cancels a task with CancelledError, and gather, TaskGroup and timeout rely on that type. Handlers undo their
+work in ``except Cancelled``, ``except TerminalError`` or ``except Exception``. So the error that a task receives is
+both, a `TaskCancelled`, when the invocation's cancellation is its cause. The cause spreads with the error::
+
+    cancel_task(main) ──▶ main.cancel() ──▶ what it awaits: a task, the tasks of a gather
+                              └─ raised in main ──▶ code that handles it, as TaskGroup does, cancels other tasks
+
+A task that is cancelled while such an error is being handled gets one too, once for each cancellation and only if it is
+older than the error. Any other ``cancel()``, as by a timeout in cleanup code, raises a plain CancelledError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from functools import cache
+from random import Random
+from types import TracebackType
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from holdfast.errors import Cancelled
+from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit
+
+T = TypeVar("T")
+
+_PATH_HASH_BITS, _PATH_RANK_MAX = 48, 0xFFFF
+_PATH_MODULUS, _PATH_MULTIPLIER = 2**48 - 59, 0x9E37_79B9_7F4B
+"""A prime, and a large factor. Changing either changes the references of work that is repeated after a restore."""
+
+
+class CancelRequest(msgspec.Struct, frozen=True, eq=False):
+    """One cancellation of the invocation."""
+
+    error: Cancelled
+    """The template of the errors that its tasks receive."""
+
+
+class TaskCancelled(asyncio.CancelledError):
+    """The second base class of a `Cancelled` that is raised in a task."""
+
+    request: CancelRequest
+    last_serial: int
+    """The `DurableTask.serial` of the newest task when the error was raised."""
+
+    @staticmethod
+    def of(request: CancelRequest, loop: Any) -> TaskCancelled:
+        kind = _also_task_cancelled(type(request.error))
+        error = kind.__new__(kind, *request.error.args)
+        vars(error).update(vars(request.error), request=request, last_serial=loop.last_number)
+        return error
+
+
+@cache
+def _also_task_cancelled(kind: type[Cancelled]) -> type[TaskCancelled]:
+    members = {"__module__": kind.__module__, "__reduce__": _reduce_to_template}
+    return type(kind.__name__, (kind, TaskCancelled), members)
+
+
+def _reduce_to_template(error: TaskCancelled) -> Any:
+    return error.request.error.__reduce__()
+
+
+class TaskCoroutine(msgspec.Struct, eq=False):
+    """Stands between a task and its coroutine, to replace the CancelledError that the task throws into it.
+
+    ``send`` and ``throw`` are the coroutine's own methods, except for one step after `replace_next_cancel`. So a task
+    that is never cancelled runs no additional Python code.
+    """
+
+    coroutine: Any
+    send: Callable[[Any], Any]
+    throw: Callable[..., Any]
+
+    def replace_next_cancel(self, request: CancelRequest, loop: Any) -> None:
+        coroutine = self.coroutine
+
+        def send(value: Any) -> Any:  # What the task awaited has ignored the cancellation.
+            self.send, self.throw = coroutine.send, coroutine.throw
+            return coroutine.send(value)
+
+        def throw(error: BaseException) -> Any:
+            self.send, self.throw = coroutine.send, coroutine.throw
+            if isinstance(error, asyncio.CancelledError):
+                error = TaskCancelled.of(request, loop).with_traceback(error.__traceback__)
+            try:
+                return coroutine.throw(error)
+            finally:
+                del error  # Its traceback holds this frame.
+
+        self.send, self.throw = send, throw
+
+    def close(self) -> None:
+        self.coroutine.close()
+
+    def __await__(self) -> Any:
+        return self.coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.coroutine, name)  # asyncio reads the name and the frame for a task's repr.
+
+
+class DurableTask(asyncio.Task[T]):
+    """A task with a deterministic hash, because asyncio stores tasks in sets and cancels them in set order."""
+
+    number = 0
+    """Assigned after the constructor has run. That registers the task in one weak set for the whole process, where the
+    numbers of different invocations would collide, and the set remembers the hash that it has seen."""
+    path = 0
+    """Identifies the task by its creator's path and its position among that task's children; 0 for the main task.
+    Unlike `number`, it does not depend on the order in which tasks proceed. See ``task`` in `pb.CallCommandMessage`."""
+    children = 0
+    random: Random | None = None
+    """The task's generator for ``ctx.random``, from its first use on."""
+    serial = 0
+    """Orders the tasks of an invocation by their creation; 0 is the handler's main task."""
+    creator = 0
+    """The `serial` of the task that created this one."""
+    request: CancelRequest | None = None
+    """The latest cancellation of the invocation that has reached this task."""
+    _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
+    _is_leaving_group = False
+    _anyio_reason: str | None = None
+    """Identifies the cancel scope of anyio that passed `request` on. It would repeat that at each await, which would
+    keep the task from undoing its work."""
+
+    def __hash__(self) -> int:
+        return self.number or id(self) >> 4
+
+    def next_child_path(self) -> int:
+        self.children += 1
+        rank = min((self.path >> _PATH_HASH_BITS) + self.children, _PATH_RANK_MAX)
+        return rank << _PATH_HASH_BITS | (self.path * _PATH_MULTIPLIER + self.children) % _PATH_MODULUS
+
+    def get_coro(self) -> Any:
+        return cast("TaskCoroutine", super().get_coro()).coroutine
+
+    def cancel(self, msg: Any = None) -> bool:
+        if self.done():
+            return super().cancel(msg)
+        loop: Any = self.get_loop()
+        cause = sys.exception()
+        is_passed_on = isinstance(cause, TaskCancelled) and self.serial <= cause.last_serial
+        request = cast("TaskCancelled", cause).request if is_passed_on else None
+        if msg is not None and is_anyio_reason(msg):
+            if msg == self._anyio_reason or loop.anyio.defer(self, msg, request):
+                return True
+            if request is not None:
+                self._anyio_reason = msg
+                loop.anyio.stop_spinning()
+        if request is not None and request is not self.request:
+            self.request = request
+            self._requests += 1
+            cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop)
+        return super().cancel(msg)
+
+    # A handler that catches `Cancelled` does not have to call `uncancel`. asyncio is told of the invocation's
+    # cancellations only where it needs them to tell a cancellation from a timeout.
+
+    def cancelling(self) -> int:
+        """From Python 3.13 on, a task group that raises errors cancels its task again if this is above zero."""
+        count = super().cancelling()
+        return count - self._requests if self._is_leaving_group else count
+
+    def uncancel(self) -> int:
+        """Before Python 3.11.3, a timeout raises TimeoutError only if this returns zero."""
+        count = super().uncancel()
+        self._requests = min(self._requests, count)
+        if sys.version_info < (3, 11, 3) and not isinstance(sys.exception(), TaskCancelled):
+            return count - self._requests
+        return count
+
+    async def leave_group(
+        self,
+        leave: Callable[[type[BaseException] | None, BaseException | None, TracebackType | None], Awaitable[Any]],
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> Any:
+        """Run ``TaskGroup.__aexit__`` so that it passes the invocation's cancellation on, in each release of Python.
+
+        Python 3.11 takes a subclass of CancelledError for a failure. And all releases drop a cancellation that arrives
+        while the group waits for tasks that it has cancelled already.
+        """
+        is_cancelled, earlier = isinstance(error, TaskCancelled), self.request
+        kind = None if error is None else asyncio.CancelledError if is_cancelled else type(error)
+        self._is_leaving_group = True
+        try:
+            return await leave(kind, error, trace)
+        except (asyncio.CancelledError, BaseExceptionGroup) as raised:
+            if isinstance(raised, TaskCancelled) or self.request is None:
+                raise
+            if not is_cancelled and self.request is earlier:
+                raise
+            cancelled = TaskCancelled.of(self.request, self.get_loop())
+            if not isinstance(raised, BaseExceptionGroup):
+                raise cancelled from None
+            group = cast("BaseExceptionGroup[BaseException]", raised)
+            raise BaseExceptionGroup(group.message, [*group.exceptions, cancelled]) from None
+        finally:
+            self._is_leaving_group = False
+            del self, leave, error, trace  # The traceback of the task's error holds this frame.
+
+
+wrap_task_group_exit(DurableTask, DurableTask.leave_group)
+
+
+def cancel_task(task: DurableTask[Any], request: CancelRequest, message: str | None = None) -> None:
+    """Cancel a task, and what it awaits, because the invocation was cancelled."""
+    try:
+        raise TaskCancelled.of(request, task.get_loop())
+    except TaskCancelled:
+        task.cancel(message)

@@ -81,7 +81,7 @@ class Window:
             bytes_left -= size
         return batch
 
-    def acknowledged(self, offset: int, history: str) -> None:
+    def acknowledged(self, offset: int, history: str = "") -> None:
         """Remove the sent records up to ``offset``, which are durable. Nodes of earlier releases name no history."""
         self.history = history or self.history
         while self._sent and self._sent[0][1].offset <= offset:

@@ -1,0 +1,75 @@
+"""The judgement of whether a restore is complete, for each way in which the restore of a group can end."""
+
+import pytest
+
+from holdfast_cluster.backup.archive import Manifest, SnapshotId
+from holdfast_cluster.backup.completeness import HELD_BACK_MS_MAX, GroupEnd, judge
+from holdfast_cluster.backup.record import Chain, Record, RecordedGroup
+
+CHAIN = Chain(SnapshotId(0, 0, ""), first=1, last=10, chunks=1)
+RECORD = Record(5_000, 1, {number: RecordedGroup(10, CHAIN) for number in (0, 1)}, Manifest("shop", 2))
+IDLE = {"index": 10, "time_ms": 1_000}
+SHORT = {"index": 7, "time_ms": 2_000}
+WAITING = {"waits_for": 1, "next_ms": 2_100, "archived_index": 20, "archived_ms": 6_000}
+HELD_BACK = WAITING | {"archived_ms": 2_101 + HELD_BACK_MS_MAX}
+
+
+def judged(first, second, *, record=RECORD, until_ms=None, predates_records=False):
+    ends = {number: GroupEnd(number, **end) for number, end in enumerate((first, second))}
+    reached_ms, missing = judge(ends, record, until_ms, predates_records=predates_records)
+    return reached_ms, " ".join(missing)
+
+
+@pytest.mark.parametrize(("until_ms", "reached_ms"), [(None, 5_000), (3_000, 3_000), (5_000, 5_000)])
+def test_idle_groups_are_complete_up_to_the_record(until_ms, reached_ms):
+    assert judged(IDLE, IDLE, until_ms=until_ms) == (reached_ms, "")
+
+
+def test_a_time_after_the_record_needs_a_later_entry_in_every_group():
+    busy = {"index": 12, "time_ms": 6_000, "passed_until": True}
+    assert judged(busy, busy, until_ms=6_500) == (6_500, "")
+    reached_ms, missing = judged(busy, IDLE, until_ms=6_500)
+    assert (reached_ms, "1.500 s" in missing) == (5_000, True)
+
+
+@pytest.mark.parametrize("until_ms", [None, 3_000])
+@pytest.mark.parametrize("end", [SHORT, SHORT | WAITING], ids=["ended", "waiting"])
+def test_a_group_that_stops_before_the_record_is_incomplete(end, until_ms):
+    reached_ms, missing = judged(end, IDLE, until_ms=until_ms)
+    assert (reached_ms, "entries 8 to" in missing) == (2_000, True)
+
+
+def test_the_recorded_index_counts_even_if_the_groups_clock_is_ahead():
+    assert "entries 8 to 10" in judged({"index": 7, "time_ms": 9_000}, IDLE)[1]
+
+
+def test_a_group_may_wait_for_an_entry_after_the_requested_time():
+    assert judged(SHORT | WAITING, SHORT | {"passed_until": True}, until_ms=3_000) == (3_000, "")
+
+
+def test_entries_after_the_record_may_wait_for_ones_that_were_never_uploaded_but_not_for_long():
+    assert judged(IDLE | WAITING, IDLE) == (5_000, "")
+    assert "entries 11 to 20" in judged(IDLE | HELD_BACK, IDLE)[1]
+    assert "entries 11 to 20" in judged(IDLE | HELD_BACK, IDLE, record=None, predates_records=True)[1]
+
+
+@pytest.mark.parametrize("until_ms", [None, 3_000])
+def test_a_cycle_is_incomplete_without_any_record(until_ms):
+    blocked = SHORT | WAITING | {"is_blocked": True}
+    ends = blocked, blocked | {"waits_for": 0}
+    reached_ms, missing = judged(*ends, record=None, until_ms=until_ms, predates_records=True)
+    assert (reached_ms, "waits too" in missing) == (2_000, True)
+
+
+def test_a_bad_object_after_the_record_affects_only_later_times():
+    damaged = IDLE | {"problem": "a chunk is damaged"}
+    assert judged(damaged, IDLE) == (5_000, "a chunk is damaged")
+    assert judged(damaged, IDLE, until_ms=5_000) == (5_000, "")
+    assert judged(damaged | {"time_ms": -1}, IDLE, until_ms=5_000)[0] == -1
+
+
+def test_only_an_archive_that_predates_records_may_lack_one():
+    assert "no record" in judged(IDLE, SHORT, record=None)[1]
+    assert judged(IDLE, SHORT, record=None, predates_records=True) == (2_000, "")
+    assert judged(IDLE, SHORT, record=None, predates_records=True, until_ms=2_000) == (2_000, "")
+    assert "0.001 s" in judged(IDLE, SHORT, record=None, predates_records=True, until_ms=2_001)[1]

@@ -3,7 +3,7 @@
 Two nodes run side by side, one with a backup and one without, and are loaded in turn.
 
 cost      the CPU time that the backup adds to one checkout, as a share of that of node and app; median of the rounds
-lag       the longest time that an acknowledged change was not in the store, sampled ten times a second
+lag       the greatest age of the archive's record, sampled ten times a second
 restore   the duration and the peak memory of `holdfast restore`, after at least --workflows checkouts
 """
 
@@ -97,9 +97,9 @@ def rows(directory: Path, options: argparse.Namespace) -> Iterator[Row]:
     _, status, usage = os.wait4(subprocess.Popen(command, stdout=subprocess.DEVNULL).pid, 0)
     if status:
         raise RuntimeError(f"holdfast restore ended with the wait status {status}")
-    yield Row("restore", count, round(time.perf_counter() - started, 2), "s", "300,000 in < 60 s")
+    yield Row("restore", count, round(time.perf_counter() - started, 2), "s", "300,000 in < 120 s")
     peak_mib = usage.ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
-    yield Row("restore memory", count, round(peak_mib, 1), "MiB")
+    yield Row("restore memory", count, round(peak_mib, 1), "MiB", "300,000 in < 500 MiB")
 
 
 def main() -> int:

@@ -830,11 +830,36 @@ class ExpiringState(_message.Message):
 Global___ExpiringState: _TypeAlias = ExpiringState  # noqa: Y015
 
 @_typing.final
-class Reset(_message.Message):
+class Drain(_message.Message):
     """0xFC02 HALF_CLOSE, node to endpoint, empty: suspend when you must wait. Until then notifications still come.
 
-    0xFC03, either direction: the stream is over at once. Nothing may follow on it.
+    0xFC02 on stream 0, worker to node: open no more attempts. The node sends the frame back after its last Open, and ends
+    the session when it has no streams. Earlier releases send an empty body, and ignore it.
     """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STAYS_FIELD_NUMBER: _builtins.int
+    stays: _builtins.bool
+    """Keep the session until the frame is repeated without this. Meanwhile, ask this worker for detached steps, and open the
+    attempts that adopt them.
+    """
+    def __init__(
+        self,
+        *,
+        stays: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stays", b"stays"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Drain: _TypeAlias = Drain  # noqa: Y015
+
+@_typing.final
+class Reset(_message.Message):
+    """0xFC03, either direction: the stream is over at once. Nothing may follow on it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -346,6 +346,8 @@ class Session(Flow):
         """The number of streams that were reset because the peer broke the protocol. The owner may lower it."""
         self.peer_is_draining = False
         """Whether the peer has announced a drain, or acknowledged ours; see `send_drain`."""
+        self.drain_stays = False
+        """Whether the peer's `Drain` keeps the session open, for attempts that adopt the worker's steps."""
         self.on_drain: Callable[[], None] | None = None
         """Called when `peer_is_draining` becomes true. Without it, a drain is an unexpected frame."""
         self.announced: set[tuple[str, str]] = set()
@@ -462,9 +464,9 @@ class Session(Flow):
         """Whether pieces wait for `take`."""
         return bool(self._ids)
 
-    def send_drain(self) -> None:
+    def send_drain(self, stays: bool = False) -> None:
         """As a worker, ask the node to open no more attempts. As a node, confirm that none follows."""
-        self.put(0, encode_frame(MessageType.HALF_CLOSE, b""))
+        self.put(0, encode_frame(MessageType.HALF_CLOSE, ep.Drain(stays=stays).SerializeToString()))
 
     def pump(self, stream: SessionStream | None = None) -> None:
         """Send backlogs round-robin, one piece per stream, while the session has credit."""
@@ -591,8 +593,11 @@ class Session(Flow):
                 if code == MessageType.CREDIT:
                     self.credit = min(self.credit + ep.Credit.FromString(body).bytes, CREDIT_BYTES_MAX)
                 elif code == MessageType.HALF_CLOSE and self.on_drain is not None and not self.peer_is_draining:
-                    self.peer_is_draining = True
+                    self.peer_is_draining, self.drain_stays = True, ep.Drain.FromString(body).stays
                     self.on_drain()
+                elif code == MessageType.HALF_CLOSE and self.drain_stays:
+                    self.drain_stays = ep.Drain.FromString(body).stays
+                    self.on_capacity()
                 elif code == MessageType.INVITE and self.on_invite is not None:
                     self.on_invite(ep.Invite.FromString(body))
                 elif code == MessageType.WAITING and self.on_waiting is not None:

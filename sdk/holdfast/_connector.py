@@ -99,11 +99,15 @@ class Connector(SessionHost):
         """Returns the reason if the cluster refuses this worker permanently, and is cancelled by `drain`."""
 
     async def drain(self, seconds: float) -> None:
-        """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused."""
-        self._stopping = True
-        self.following.cancel()
-        for session in self._sessions:
-            session.send_drain()
+        """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused.
+
+        The worker keeps its sessions, and opens lost ones again, because any node may come to lead its attempts."""
+        if not self._stopping:
+            self._stopping = True
+            self.following.cancel()
+            for session in self._sessions:
+                session.send_drain(stays=True)
+        self._withhold_steps()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + ACKNOWLEDGE_SECONDS_MAX
         while loop.time() < deadline and not all(each.peer_is_draining for each in self._sessions):  # noqa: ASYNC110
@@ -145,7 +149,7 @@ class Connector(SessionHost):
         """Open a session with ``node`` whenever there is none, for as long as the node is a member."""
         loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
         relay = ""  # The address through which the last session was relayed.
-        while node in self._membership.nodes and not self._stopping:
+        while node in self._membership.nodes and not self._has_drained:
             started_at = loop.time()
             link = await self._open_first(node, self._routes(node, relay))
             if isinstance(link, str):
@@ -189,7 +193,7 @@ class Connector(SessionHost):
         useless: set[str] = set()
         problem = ""
         for route in routes:
-            if route.target in useless or self._stopping:
+            if route.target in useless or self._has_drained:
                 continue
             try:
                 return await self._open(node, route)
@@ -271,7 +275,7 @@ class Connector(SessionHost):
 
             call.on_message = receive_hello
             if self._stopping:
-                session.send_drain()
+                session.send_drain(stays=True)
             await _exchange_heartbeats(session, call, ended)
             return ended.result()
 

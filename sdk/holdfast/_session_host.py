@@ -42,6 +42,7 @@ class SessionHost(ABC):
         self._connections: set[Http2Protocol] = set()
         self._servers: list[asyncio.AbstractServer] = []
         self._draining = False
+        self._has_drained = False
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
 
@@ -56,22 +57,26 @@ class SessionHost(ABC):
         return not self._draining and (bool(self._servers) or any(session.ready for session in self._sessions))
 
     async def drain(self, seconds: float) -> None:
-        """Refuse new attempts, suspend the waiting ones, give the others ``seconds`` to finish, then end
-        all sessions."""
+        """Begin no more steps, give the running ones ``seconds`` to finish and be recorded, then end all sessions."""
         self._draining = True
-        self._environment.steps.detached.close()
+        steps = self._environment.steps
+        self._withhold_steps()
         for session in list(self._sessions):
             session.drain()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         # Polling is simpler than an event per session, because sessions come and go.
-        while self.attempts and loop.time() < deadline:  # noqa: ASYNC110
+        while (self.attempts or steps.detached.awaits_adoption) and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(IDLE_POLL_SECONDS)
-        self._environment.steps.stalls.close()
+        self._has_drained = True
+        steps.detached.close()
+        steps.stalls.close()
         for server in self._servers:
             server.close()
         for session, call in list(self._sessions.items()):
             session.close(503, "this endpoint was shut down")
+            if session.drain_stays:
+                session.send_drain()
             call.protocol.flush()
             self._end_call(call, Code.OK, "")
         for connection in list(self._connections):
@@ -81,6 +86,11 @@ class SessionHost(ABC):
             await asyncio.sleep(IDLE_POLL_SECONDS)
         for connection in list(self._connections):
             connection.abort("this endpoint was shut down")
+
+    def _withhold_steps(self) -> None:
+        self._environment.steps.drain()
+        for session in list(self._sessions):
+            session.withhold_steps()
 
     def _announce_silence(self, milliseconds: int) -> None:
         for session in list(self._sessions):

@@ -95,7 +95,7 @@ class AppCapacity:
     def join(self, gate: Gate, lane: Lane, owner: LaneOwner) -> None:
         gate.lanes[lane] = owner
         if not gate.is_http:
-            self._announce(gate, self._sessions.connected(gate.key.address)[0])
+            self._announce(gate, self._accepting(gate))
 
     def leave(self, gate: Gate, lane: Lane) -> None:
         del gate.lanes[lane]
@@ -107,6 +107,9 @@ class AppCapacity:
         gate = self.find(key)
         if gate is not None and gate.is_http:
             self._start([gate], 1, None)
+
+    def _accepting(self, gate: Gate) -> list[Session]:
+        return [each for each in self._sessions.connected(gate.key.address)[0] if not each.peer_is_draining]
 
     def _remove(self, gate: Gate) -> None:
         if self.find(gate.key) is gate:
@@ -164,7 +167,7 @@ class AppCapacity:
 
     def _check_sessions(self, gate: Gate) -> None:
         """Announce the gate to new processes. Remove it if invitations won't come, or not from all processes."""
-        sessions, _ = self._sessions.connected(gate.key.address)
+        sessions = self._accepting(gate)
         if sessions and all(each.peer.invitations and not each.exhausted for each in sessions):
             self._announce(gate, sessions)
         else:

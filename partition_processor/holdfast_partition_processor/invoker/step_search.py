@@ -59,7 +59,7 @@ class StepSearches:
         """Do the same as `Sessions.open`, but prefer the process that has the invocation's steps."""
         connected, are_more_expected = self._sessions.connected(address)
         waits = are_more_expected and self._has_unfinished_step(attempt)
-        if len(connected) < 2 and not waits:
+        if len(connected) < 2 and not waits and not any(each.peer_is_draining for each in connected):
             self._sessions.open(address, attempt)
             return
         search = self._searches[attempt] = _Search(address, attempt, self._loop.time() + SEARCH_SECONDS_MAX, waits)
@@ -80,7 +80,7 @@ class StepSearches:
         search.unanswered.discard(question)
         if self._searches.get(search.attempt) is not search:
             return
-        if has_steps and session.has_capacity and not session.peer_is_draining:
+        if has_steps and session.has_capacity and (session.drain_stays or not session.peer_is_draining):
             self._end(search, session.open)
         elif not search.unanswered:
             # The session may be failing, and it is still listed as connected while it notifies its streams.

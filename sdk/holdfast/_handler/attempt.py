@@ -80,6 +80,7 @@ WITHDRAWAL_FEATURES = 5
 _START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CONFIRM
 _EXCLUSIVE = HandlerType.EXCLUSIVE
 _STEP_ACK, _CALLEE_ID = MessageType.PROPOSE_RUN_COMPLETION_ACK, MessageType.CALL_INVOCATION_ID_COMPLETION
+SHUTTING_DOWN = "this endpoint is shutting down"
 KNOWN_ENTRIES_MAX = 10_000_000
 SUSPEND_GRACE_MS = 5_000
 """After a request to suspend, an attempt that waits only for its steps' results to be recorded may continue for this
@@ -232,6 +233,11 @@ class Attempt:
     def half_close(self) -> None:
         """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
+
+    def withhold_steps(self) -> None:
+        """Leave the steps that have not begun to another process. The attempt is handed back in place of suspending."""
+        if self._steps is not None:
+            self._steps.withhold_unbegun()
 
     def advance(self) -> None:
         """Run the handler on the frames received so far."""
@@ -657,7 +663,10 @@ class Attempt:
         if runner.is_blocked and (self._steps is None or self._steps.is_idle):
             environment = self._environment
             in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
-            if environment.suspends_eagerly or not in_time or not self._awaits_proposal():
+            may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
+            if may_wait and self._awaits_proposal():
+                return
+            if not (self._steps is not None and self._steps.has_withheld and self.hand_back(SHUTTING_DOWN)):
                 self.suspend()
 
     def _awaits_proposal(self) -> bool:

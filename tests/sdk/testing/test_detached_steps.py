@@ -314,7 +314,7 @@ async def test_a_failure_whose_report_was_lost_counts_towards_max_attempts(how) 
         assert len(executions) == 2
 
 
-async def test_a_draining_process_cancels_a_step_that_loses_its_attempt() -> None:
+async def test_a_process_that_has_drained_cancels_a_step_that_loses_its_attempt() -> None:
     gate = Gate()
     service, do = serving(gate.waits)
     async with Engine([service]) as engine:

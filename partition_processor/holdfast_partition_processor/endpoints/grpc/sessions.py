@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 
 UNAVAILABLE = 503
 STOPPING = "this node is stopping"
-BROADCASTS_MAX = 1_000
+BROADCASTS_MAX = 10_000
 """Most broadcasts that wait for new sessions with one address; further ones reach only the sessions that are up."""
 PROCESSES_MAX = 64
 """Most processes of one address. A name that resolves to more is a mistake, or needs a proxy."""
@@ -155,13 +155,13 @@ class Endpoint:
         if len(up) == 1:
             session = up[0].session
             return up[0] if session is not None and session.mux.has_capacity else None
-        best, lowest = None, (False, 0)
+        best, lowest = None, (False, False, 0)
         self._round_robin += 1
         for number in range(len(up)):
             process = up[(self._round_robin + number) % len(up)]
             session = process.session
             if session is not None and session.mux.has_capacity:
-                load = (bool(session.mux.announced), session.load)
+                load = (session.mux.is_held_up, bool(session.mux.announced), session.load)
                 if best is None or load < lowest:
                     best, lowest = process, load
         return best
@@ -362,7 +362,7 @@ class EndpointSessions:
             self._endpoint(address).broadcast(call, seconds, skip)
 
     def connected(self, address: str) -> tuple[list[Session], bool]:
-        """Return the sessions among which `open` chooses, and whether other processes are about to connect."""
+        """Return the sessions that are up, also of draining workers, and whether others are about to connect."""
         return self._endpoint(address).connected()
 
     def processes_at(self, address: str) -> int:

@@ -38,7 +38,7 @@ LOST_TICKS = 20
 """A worker that is silent for this many heartbeat intervals loses its session, unless it has announced that."""
 HEARTBEAT_TICKS = 5
 """The node sends a message this often, because proxies end silent requests."""
-BROADCASTS_MAX = 1_000
+BROADCASTS_MAX = 10_000
 """Most broadcasts that wait for new sessions; further ones reach only the sessions that are up."""
 
 
@@ -122,7 +122,7 @@ class WorkerSession:
         self._timer = self._loop.call_later(HEARTBEAT_SECONDS, self._tick)
 
     def _on_drain(self) -> None:
-        self.mux.send_drain()
+        self.mux.send_drain(self.mux.drain_stays)
         self._pool.on_draining()
         self._on_capacity()
 
@@ -133,7 +133,7 @@ class WorkerSession:
             self._pool.admit()
 
     def _end_if_drained(self) -> None:
-        if not self.mux.streams:
+        if not (self.mux.streams or self.mux.drain_stays):
             self.end("it has drained")
 
 
@@ -182,7 +182,8 @@ class WorkerPool:
             self.waiting.remove(user)
 
     def connected(self) -> tuple[list[Session], bool]:
-        return [session.mux for session in self._accepting], self._loop.time() < self._complete_at
+        staying = [each for each in self.sessions if each.mux.ready and each.mux.drain_stays]
+        return [session.mux for session in (*self._accepting, *staying)], self._loop.time() < self._complete_at
 
     def probe(self) -> None:
         """Mark the pool as unreachable and fail its waiting attempts, unless a worker arrives soon."""
@@ -230,11 +231,10 @@ class WorkerPool:
         route = f", relayed by {session.relay}" if session.relay else ""
         sdk = one_line(session.mux.peer_name, 80)
         logger.info("session with worker %s (%s) of version %s is up%s", session.name, sdk, self.version, route)
-        if session.mux.peer_is_draining:
-            return
-        self._accepting.append(session)
-        self._cancel_arrival()
-        self.health.reached()
+        if not session.mux.peer_is_draining:
+            self._accepting.append(session)
+            self._cancel_arrival()
+            self.health.reached()
         for broadcast in self._broadcasts:
             broadcast(session)
         self.admit()
@@ -279,7 +279,7 @@ class WorkerPool:
             session = sessions[(self._round_robin + number) % len(sessions)]
             if session.mux.has_capacity:
                 load = (
-                    session.is_stalled,
+                    session.is_stalled or session.mux.is_held_up,
                     bool(session.mux.announced),
                     len(session.mux.streams) + session.mux.violations,
                 )

@@ -26,7 +26,17 @@ from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
 from holdfast._handler.steps.sameness import is_same_step
-from holdfast._handler.steps.step import BACKING_OFF, CANCELLED, FINISHED, PROPOSED, QUEUED, RUNNING, Step
+from holdfast._handler.steps.step import (
+    AWAITING_PERMIT,
+    AWAITING_START,
+    BACKING_OFF,
+    CANCELLED,
+    FINISHED,
+    PROPOSED,
+    QUEUED,
+    RUNNING,
+    Step,
+)
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy, to_ms
@@ -61,6 +71,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """Whether the node accepts the withdrawal of one particular start token."""
         ...
 
+    @property
+    def is_returnable(self) -> bool:
+        """Whether the node would take the attempt back."""
+        ...
+
     def report_thread(self, step: Step) -> None:
         """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
         ...
@@ -92,6 +107,7 @@ UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that 
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 _AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
+_UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
 _ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
 
 
@@ -114,6 +130,7 @@ class AttemptSteps:
         "_value_bytes_max",
         "_waiting_for_others",
         "executing",
+        "has_withheld",
         "progress",
     )  # fmt: skip
 
@@ -143,6 +160,8 @@ class AttemptSteps:
         self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
         self._starting: dict[int, Step] | None = None  # steps that run at most once, and wait for the node's answer
+        self.has_withheld = False
+        """Whether steps were left to another process, because this one drains."""
         self.progress: ProgressSender | None = None
         """None until a step records progress."""
 
@@ -248,9 +267,29 @@ class AttemptSteps:
                 self._owner.retract_items(step)
             self._start(step)
 
+    def withhold_unbegun(self) -> None:
+        """Leave the steps that have not begun to another process."""
+        unbegun = [step for step in self.executing if step.phase in _UNBEGUN and self._must_withhold(step)]
+        for step in unbegun:
+            self._executor.cancel(step)  # All of them first, so that none gets the place of another.
+        for step in sorted(unbegun, key=_COMPLETION_ID):
+            self._release_permit(step)
+            self._withhold(step)
+
+    def _must_withhold(self, step: Step) -> bool:
+        """A step that has asked to start goes on, because a cluster in an upgrade can't withdraw that request."""
+        return self._executor.is_draining and not step.start_token and self._owner.is_returnable
+
+    def _withhold(self, step: Step) -> None:
+        self.has_withheld = True
+        self._executor.cancel(step)
+        self._ended(step)
+
     def _start(self, step: Step) -> None:
         limit = step.policy.limit
-        if limit is not None and limit.name:
+        if self._executor.is_draining and self._must_withhold(step):
+            self._withhold(step)
+        elif limit is not None and limit.name:
             step.await_permit()
             self._request_permit(step)
         else:

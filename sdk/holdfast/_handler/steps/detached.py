@@ -20,7 +20,7 @@ from typing import Protocol
 
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import CANCELLED, RUNNING, Cancellable, Step
+from holdfast._handler.steps.step import BACKING_OFF, CANCELLED, RUNNING, Cancellable, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
 
@@ -87,6 +87,11 @@ class DetachedSteps:
         if self._is_closed:
             self.stop(invocation.id)
 
+    @property
+    def awaits_adoption(self) -> bool:
+        """Whether work would be lost or repeated if the process ended now."""
+        return any(step.phase is not BACKING_OFF for entry in self._entries.values() for step in entry.steps)
+
     def has_steps(self, invocation_id: str, created_ms: int) -> bool:
         """Return whether the invocation's next attempt would find steps here. They may not be detached yet."""
         entry = self._entries.get(invocation_id)
@@ -135,9 +140,7 @@ class DetachedSteps:
             self.stop(invocation_id)
 
     def close(self) -> None:
-        """Cancel all steps that are or become detached, because the process accepts no attempt that could adopt them.
-
-        They run again in another process, and a kill may no longer reach this one."""
+        """Cancel all steps that are or become detached, because the process is about to end."""
         self._is_closed = True
         self.stop_all()
 

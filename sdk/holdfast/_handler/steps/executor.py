@@ -41,6 +41,8 @@ class StepExecutor:
         self.result_bytes_max = result_bytes_max
         self.loop = loop
         self.threads = threads
+        self.is_draining = False
+        """Whether the process is shutting down, so that steps are left to other processes."""
         self.stalls = Stalls(loop)
         self.limits = LocalLimits()
         self.resources = resources or OpenResources(loop)
@@ -74,6 +76,9 @@ class StepExecutor:
         execution = (GuardedExecution if is_guarded else Execution)(self, step, context, done)
         step.queue(holder, execution)
         execution.start()
+
+    def drain(self) -> None:
+        self.is_draining = True
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable:
         return self.loop.call_later(delay_ms / 1000, callback)

@@ -1,0 +1,108 @@
+"""A process that shuts down begins no step, hands back those that wait, and finishes the others."""
+
+import asyncio
+import threading
+from contextlib import AsyncExitStack
+
+import pytest
+
+from examples.demo.processes import PORTS_PER_NODE, free_ports, register
+from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import worker
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+CALLS = 3
+
+
+class Site:
+    """A node that can be restarted, and the steps that have begun, with the label of their process."""
+
+    def __init__(self, directory) -> None:
+        self._options = (directory, "--port-base", str(free_ports(PORTS_PER_NODE)))
+        self.node = start_node(*self._options)
+        self.begun: list[tuple[str, str]] = []
+        self.release = threading.Event()
+
+    def restart(self) -> None:
+        self.node.process.kill()
+        self.node = start_node(*self._options)
+
+    def service(self, name: str, label: str, **options) -> Service:
+        """With one attempt, any counted failure kills the invocation."""
+        service = Service(name, retry=RetryPolicy(max_attempts=1), on_max_attempts="kill")
+
+        def work(what: str) -> str:
+            self.begun.append((what, label))
+            self.release.wait(120)
+            return label
+
+        @service.handler
+        async def pay(ctx: Context, what: str) -> list[str]:
+            return [await ctx.step(**options)(work, what), await ctx.step(**options)(work, f"after {what}")]
+
+        return service
+
+    async def send(self, client: Client, name: str) -> list:
+        """Send calls of which the first begins, while the others wait behind it."""
+        self.begun.clear()
+        self.release.clear()
+        sent = [await client.send_by_name(name, "pay", "0")]
+        await until(lambda: self.begun)
+        return sent + [await client.send_by_name(name, "pay", str(number)) for number in range(1, CALLS)]
+
+    async def check(self, client: Client, sent: list) -> None:
+        async with asyncio.timeout(60):
+            assert [await client.attach(each.id) for each in sent] == [["old", "new"], *[["new", "new"]] * (CALLS - 1)]
+        assert len(self.begun) == len({what for what, _ in self.begun}) == 2 * CALLS
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    site = Site(tmp_path_factory.mktemp("draining"))
+    yield site
+    site.release.set()
+    site.node.process.kill()
+    assert "Traceback" not in site.node.process.log.read_text()
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "restarts"),
+    [
+        ("once", {"at_most_once": True}, False),
+        ("limited", {"limit": Limit(1, "bank")}, False),
+        ("restarted", {"at_most_once": True}, True),
+    ],
+)
+async def test_a_worker_leaves_what_has_not_begun_to_another(site, name, options, restarts):
+    async with AsyncExitStack() as stack:
+        old = site.service(name, "old", **options)
+        first = await stack.enter_async_context(worker(site.node, name, old, step_threads=1, shutdown_deadline=120))
+        client = await stack.enter_async_context(Client(site.node.address))
+        sent = await site.send(client, name)
+        stopping = asyncio.create_task(first.stop())
+        if restarts:
+            await asyncio.to_thread(site.restart)
+        await stack.enter_async_context(worker(site.node, name, site.service(name, "new", **options)))
+        assert not stopping.done()
+        site.release.set()
+        await site.check(client, sent)
+        await asyncio.wait_for(stopping, 60)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_dialled_endpoint_leaves_what_has_not_begun_to_its_successor(site, restarts):
+    name, address = f"dialled_{restarts}", f"127.0.0.1:{free_ports(1)}"
+    first = Endpoint([site.service(name, "old", at_most_once=True)], step_threads=1, shutdown_deadline=120)
+    async with first.running(address), Client(site.node.address) as client:
+        await asyncio.to_thread(register, site.node.address, address)
+        sent = await site.send(client, name)
+        stopping = asyncio.create_task(first.stop())
+        if restarts:
+            await asyncio.to_thread(site.restart)
+        site.release.set()
+        await asyncio.wait_for(stopping, 60)
+        async with Endpoint([site.service(name, "new", at_most_once=True)]).running(address):
+            await site.check(client, sent)

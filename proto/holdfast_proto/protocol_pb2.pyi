@@ -1577,22 +1577,26 @@ class IssuedAt(_message.Message):
     PLACE_FIELD_NUMBER: _builtins.int
     STACKTRACE_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
     """of the failure that an Output holds"""
     rules: _builtins.int
     """in the first command after the input: the version of the SDK's behaviour that replay needs"""
+    step: _builtins.bytes
+    """of a Run: what tells it from other steps with its name; a codec encodes it"""
     def __init__(
         self,
         *,
         place: _builtins.str = ...,
         stacktrace: _builtins.str = ...,
         rules: _builtins.int = ...,
+        step: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "rules", b"rules", "stacktrace", b"stacktrace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -202,6 +202,10 @@ class StepOptions(TypedDict, total=False):
     """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
     """The result type or a `Serde`, for functions without a return type hint."""
+    identity: Any
+    """Plain data that tells this step from others with its name, such as an order's id. A replay that reaches this
+    point with another identity is a journal mismatch.
+    """
     raises: _Raised | Sequence[_Raised] | None
     """The exceptions that are recorded, and raised in the handler with their type and as TerminalErrors: classes, or
     `ExceptionType` objects. They are retried first only if ``retry`` has ``max_attempts`` or ``max_duration``.

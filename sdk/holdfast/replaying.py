@@ -350,12 +350,14 @@ class _TracedJournal(Journal):
         for line, waiter in self._awaited_signals:
             line.result = "" if waiter.is_pending else "came"
 
-    def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
+    def command(
+        self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1, mark: bytes = b""
+    ) -> bytes | None:
         is_output = code == MessageType.OUTPUT  # The handler's code does not issue this command itself.
         body = message if isinstance(message, bytes) else message.SerializeToString()
         line = Line(describe(code, body), "" if is_output else caller())
         self.lines.append(line)
-        recorded = super().command(code, message)
+        recorded = super().command(code, message, mark=mark)
         if recorded is not None:
             line.result = self._result(COMMAND_MESSAGES[code].FromString(recorded))
         elif self.first_new is None:

@@ -25,6 +25,7 @@ from typing import Any, Generic, Protocol, TypeVar, get_origin, runtime_checkabl
 import msgspec
 import msgspec.inspect
 
+from holdfast._values.changes import check_for, rebuilds_with_code
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde, dump_model, is_pydantic, validate_model
 from holdfast._values.sets import sort_sets
@@ -35,12 +36,15 @@ _Defaults = dict[type, tuple[dict[str, Any], set[str]]]
 """For each class: the defaults of its fields, and the fields that may contain further dataclasses."""
 EXACT_FLOAT_LIMIT = 2.0**53
 """The first magnitude at which a float cannot represent every integer exactly."""
+MIXED_MEMBERS_MAX = 16
+"""Most members of a collection without a declared type that are inspected one by one."""
 TOO_DEEP = "the JSON is nested too deeply"
 _UNPAIRED_SURROGATE = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC-F])")
 """Matches the JSON escape of a high surrogate without the low surrogate that must follow, as in a truncated emoji."""
 _INT_EXPECTED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
 _BINARY = (bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset)
+_SCALARS = frozenset((str, int, float, bool, types.NoneType))
 
 
 @runtime_checkable
@@ -77,6 +81,7 @@ class JsonSerde(Generic[T]):
         except TypeError as error:
             raise InvalidValue(f"{format_type(type_hint)} is not a type that JSON can be read into: {error}") from None
         self._defaults = _defaults_in(parts)
+        self._change_check = check_for(type_hint)
         self._omitted_fields = ", ".join(_omitted_fields_of(parts))
         unknown = next((part.cls for part in parts if _is_unknown(part)), None)
         if unknown is not None:
@@ -104,6 +109,10 @@ class JsonSerde(Generic[T]):
             raise InvalidValue(str(error)) from None
         if self._omitted_fields and _loses_private_field(value, self.deserialize(data)):
             raise InvalidValue(f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}")
+        if self._change_check is not None:
+            self._change_check.check(value, data, self.deserialize)
+        elif self._empty_is_none and type(value) not in _SCALARS:
+            _check_by_own_classes(value)
         return data
 
     def deserialize(self, data: bytes) -> T:
@@ -226,6 +235,26 @@ def _choose(type_hint: Any) -> Serde[Any]:
 
 
 _cached = lru_cache(maxsize=4096)(_choose)
+
+
+def _check_by_own_classes(value: Any) -> None:
+    """Check a value without a declared type, such as state, as if its reader named its class. Raises InvalidValue.
+
+    A long collection is judged by its first member, so that plain data costs next to nothing.
+    """
+    kind: type[Any] = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if kind is dict or kind in _COLLECTIONS:
+        members = value.values() if kind is dict else value
+        if members and (len(members) <= MIXED_MEMBERS_MAX or rebuilds_with_code(type(next(iter(members))))):
+            for member in members:
+                if type(member) not in _SCALARS:
+                    _check_by_own_classes(member)
+    elif rebuilds_with_code(kind) and not is_pydantic(kind):  # `dump_model` checks pydantic's classes.
+        try:
+            serde = serde_for(kind)
+        except (InvalidValue, NameError):
+            return  # No reader can name this class.
+        serde.serialize(value)
 
 
 def _nested_types(node: Any, seen: set[int]) -> Iterator[Any]:

@@ -36,6 +36,7 @@ from holdfast._handler.input_output import decode_arguments, issue_output
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
@@ -49,6 +50,7 @@ from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.changes import ALLOWS_CHANGES
 from holdfast.codec import CodecFailed
 from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition, HandlerType
@@ -409,6 +411,8 @@ class Attempt:
             context.interception = Interception(definition, invocation, args[1:], kwargs)
             function, args, kwargs = context.interception.handler(context), [], {}
         variables = environment.context.copy()
+        if self._journal.rules < TASK_RULES:
+            variables.run(ALLOWS_CHANGES.set, True)
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)
         runner.start(function, args, kwargs, variables)
@@ -731,7 +735,7 @@ class Attempt:
                 names,
                 "`await` before ctx.run" if self._definition.is_async else "`.result()` after ctx.run(...)",
             )
-        failure = issue_output(self._definition, self._journal, outcome)
+        failure = issue_output(self._definition, self._invocation, self._journal, outcome)
         if isinstance(failure, BaseException):
             self.fail(failure)
             return

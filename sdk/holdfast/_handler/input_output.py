@@ -10,8 +10,10 @@ from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
+from holdfast._values.changes import allowing_changes
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
@@ -54,7 +56,9 @@ def _reported_error(invocation: Invocation) -> TerminalError:
     return error
 
 
-def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outcome) -> str | BaseException | None:
+def issue_output(
+    definition: HandlerDefinition, invocation: Invocation, journal: Journal, outcome: Outcome
+) -> str | BaseException | None:
     """Issue the Output command for a result or a terminal error, and return None or the error's message.
 
     If the attempt must fail instead, return the reason: an error that is not terminal, or a mismatch with the journal.
@@ -62,8 +66,7 @@ def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outco
     error, message = outcome.error, None
     try:
         if error is None:
-            content = wire.write_value(definition.resolved()[1], outcome.value, f"result of {definition.path}")
-            _issue(journal, commands.output(content), b"")
+            _issue(journal, commands.output(_write_result(definition, invocation, journal, outcome.value)), b"")
         elif (terminal := final_cause(error)) is not None:
             message = _issue_failure(journal, terminal, error)
         elif journal.cancel_pending:
@@ -79,6 +82,19 @@ def issue_output(definition: HandlerDefinition, journal: Journal, outcome: Outco
     if journal.commands_left:
         journal.check_all_issued(ends=True)
     return message if journal.failure is None else journal.failure
+
+
+def _write_result(definition: HandlerDefinition, invocation: Invocation, journal: Journal, value: Any) -> bytes:
+    """Serialise the handler's result. Raises TerminalError."""
+    serde, what = definition.resolved()[1], f"result of {definition.path}"
+    try:
+        return wire.write_value(serde, value, what)
+    except TerminalError:
+        # An HTTP caller gets the JSON as it is, and the declared type does not read it.
+        if journal.rules >= TASK_RULES and PATH_HEADER not in invocation.headers:
+            raise
+    with allowing_changes():
+        return wire.write_value(serde, value, what)
 
 
 def _issue_failure(journal: Journal, terminal: TerminalError, raised: BaseException) -> str:

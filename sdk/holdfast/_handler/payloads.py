@@ -73,6 +73,8 @@ class AttemptPayloads:
             items = ep.ListItems.FromString(body)
             _convert(items, "values", codec, decode)
             return items.SerializeToString()
+        if code == MessageType.RUN:
+            return _convert_step_mark(body, codec, decode)
         if code not in _PAYLOADS:
             return body
         message = COMMAND_MESSAGES[code].FromString(body)
@@ -100,6 +102,8 @@ class AttemptPayloads:
             progress = ep.StepProgress.FromString(frame[HEADER_BYTES:])
             progress.value = encode(self._codec, progress.value)
             return encode_frame(code, progress.SerializeToString())
+        if code == MessageType.RUN:
+            return encode_frame(code, _convert_step_mark(frame[HEADER_BYTES:], self._codec, encode), flags)
         if code == MessageType.CHECKPOINT:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)
@@ -128,6 +132,18 @@ def _convert(message: Message, field: str, codec: Codec, convert: Convert) -> No
         payload[:] = [convert(codec, value) for value in payload]
     elif message.HasField(field):
         payload.content = convert(codec, payload.content)
+
+
+def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:
+    """Even a checksum would give away an argument that has few possible values, such as an amount."""
+    extra = pb.IssuedAt.FromString(body)
+    if not extra.step:
+        return body
+    command = pb.RunCommandMessage.FromString(body)
+    command.DiscardUnknownFields()
+    extra.DiscardUnknownFields()
+    extra.step = convert(codec, extra.step)
+    return command.SerializeToString() + extra.SerializeToString()
 
 
 def _is_scheduled(message: Any) -> bool:

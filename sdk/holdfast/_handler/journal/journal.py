@@ -39,12 +39,14 @@ from holdfast._handler.journal.mismatch import (
     describe,
     explain_mismatch,
     explain_missing,
+    explain_moved_step,
     format_place,
     is_same,
     same,
 )
 from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, TASK_RULES, rules_of
 from holdfast._handler.journal.signals import Signals
+from holdfast._handler.journal.step_identity import MovedSteps
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import AttemptStopped, Cancelled, JournalMismatch, NotDurable, Suspended, TerminalError
@@ -96,6 +98,7 @@ class Journal:
         "_cancel_signal",
         "_completed",
         "_list_items",
+        "_moved_steps",
         "_next_completion_id",
         "_passed_patches",
         "_patches",
@@ -158,6 +161,7 @@ class Journal:
         self._list_items: dict[int, list[bytes]] | None = None  # by the completion id of their read
         self.signals: Signals | None = None
         """None until a signal arrives, or the handler asks for one."""
+        self._moved_steps: MovedSteps | None = None
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
@@ -253,19 +257,25 @@ class Journal:
         self._next_completion_id = number + 1
         return number
 
-    def command(self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1) -> bytes | None:
+    def command(
+        self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1, mark: bytes = b""
+    ) -> bytes | None:
         """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
 
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
-        skipping ``depth`` callers, which must be SDK frames.
+        skipping ``depth`` callers, which must be SDK frames. ``mark`` is a step's, see `step_identity`.
         """
         if self.owner != get_ident():
             raise self._refusal()
         body = message if isinstance(message, bytes) else message.SerializeToString()
         if self.commands_left:
-            return self._replay(code, message, body)
+            return self._replay(code, message, body, mark)
         if place is None:
             place = issued_at(depth + 2)
+        if mark:
+            if self._moved_steps is not None:
+                self._check_mark(self._position, None, body, mark)
+            place += mark
         position = self._position
         if not position:
             place += RULES_FIELD
@@ -287,7 +297,7 @@ class Journal:
             self.urgent = True
         return None
 
-    def _replay(self, code: int, message: Message | bytes, body: bytes) -> bytes:
+    def _replay(self, code: int, message: Message | bytes, body: bytes, mark: bytes) -> bytes:
         """Return the next recorded command. Raises JournalMismatch if the handler has issued another one."""
         position = self._position
         self._position = self.command_index = position + 1
@@ -297,8 +307,19 @@ class Journal:
         if not as_recorded and not same(recorded_code, recorded, code, message):
             text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, caller())
             raise self._stop(text, (position, code, describe(code, body)))
+        if mark not in recorded:
+            self._check_mark(position, recorded, body, mark)
         self._pass_patches()
         return recorded
+
+    def _check_mark(self, position: int, recorded: bytes | None, body: bytes, mark: bytes) -> None:
+        """Raise JournalMismatch if the step is not the one that is recorded at its position, or is recorded earlier."""
+        if self._moved_steps is None:
+            self._moved_steps = MovedSteps()
+        step = describe(MessageType.RUN, body)
+        if (difference := self._moved_steps.find_difference(step, position + 1, recorded, mark)) is not None:
+            text = explain_moved_step(self.invocation_id, position, step, difference, caller())
+            raise self._stop(text, (position, MessageType.RUN, step))
 
     def peek(self) -> tuple[int, bytes] | None:
         """Return the type and body of the next recorded command, or None if all have been replayed."""

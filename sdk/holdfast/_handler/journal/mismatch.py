@@ -180,6 +180,18 @@ def explain_mismatch(
     return "\n".join(lines)
 
 
+def explain_moved_step(invocation_id: str, position: int, step: str, difference: str, where: str) -> str:
+    """Describe a step that has the recorded name, but is another call of its function."""
+    lines = [
+        f"The code does not match the journal of {invocation_id} at command {position + 1}.",
+        f"  now:      {step}  ({where})",
+        f"  {difference}",
+        *_ADVICE,
+        "If the steps are in their order and only their arguments vary, give them an identity: ctx.step(identity=...).",
+    ]
+    return "\n".join(lines)
+
+
 def format_place(recorded: bytes) -> str:
     """Format the recorded source location. It is empty for the output, and for commands from other SDKs."""
     try:

@@ -45,7 +45,7 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     invocation_id_future: Future[str]
     awakeable_id: str
     decode_failure: Callable[[pb.Failure], Exception] = staticmethod(from_failure)
-    """Converts a recorded failure. A step that declares exceptions replaces it."""
+    """Converts a recorded failure. A step replaces it, to rebuild the class of its exception."""
     on_cancel: Callable[[], None] | None = None
     """Called when the handler cancels the future. It is set for a call, until the result arrives."""
     is_step: bool

@@ -50,13 +50,13 @@ def unknown_outcome(step: Step, reason: str) -> OutcomeUnknown:
     return OutcomeUnknown(f"the outcome of step {step.name!r} is unknown: {reason}, and it runs at most once")
 
 
-def failure_decoder(other: Callable[[pb.Failure], Exception] | None) -> Callable[[pb.Failure], Exception]:
+def failure_decoder(other: Callable[[pb.Failure], Exception]) -> Callable[[pb.Failure], Exception]:
     """Return the decoder for the failures of such a step. ``other`` decodes the exceptions that it declares."""
 
     def decode(failure: pb.Failure) -> Exception:
-        terminal = wire.from_failure(failure)
-        if not _MARK.items() <= terminal.metadata.items():
-            return terminal if other is None else other(failure)
+        terminal, rebuilt = wire.from_failure(failure), other(failure)
+        if isinstance(rebuilt, OutcomeUnknown) or not _MARK.items() <= terminal.metadata.items():
+            return rebuilt
         error = OutcomeUnknown(terminal.message, code=terminal.code)
         error.metadata = terminal.metadata
         return error

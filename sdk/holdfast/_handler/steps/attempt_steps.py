@@ -19,6 +19,7 @@ from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps import at_most_once
 from holdfast._handler.steps.detached import AttachedAttempt
+from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.items import move_items
@@ -579,8 +580,8 @@ class AttemptSteps:
         proposal = pb.ProposeRunCompletionMessage(
             result_completion_id=step.completion_id, failure=wire.to_failure(failure)
         )
-        if raised is not None and step.policy.raises is not None and raised in step.policy.raises:
-            proposal.failure.metadata.append(step.policy.raises.record(raised))
+        if raised is not None:
+            proposal.failure.metadata.extend(exception_metadata(step.policy.raises, raised, failure))
         frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
         self._propose(step, self._with_details(step, frame))
 

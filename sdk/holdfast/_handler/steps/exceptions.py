@@ -1,11 +1,11 @@
-"""Records the exceptions that a step declares with ``raises``, and rebuilds them for the handler.
+"""Records the exceptions that a step declares, and rebuilds them for the handler.
 
 The step fails with an ordinary failure, which has one more metadata entry: a `_Record` as JSON. The handler never gets
 the original object, only what is rebuilt from that entry, so the first run and every replay see the same exception.
 
 A recorded name only selects among the classes that the running code declares. Nothing is imported, and no constructor
-is called. An undeclared subclass arrives as its nearest declared base, because a search of ``__subclasses__()`` would
-depend on what each process happens to have imported.
+is called. An undeclared subclass arrives as its nearest declared base. A step without ``raises`` implicitly declares
+the subclasses of TerminalError that the process has loaded: a handler can name no others in an ``except`` clause.
 
 The rebuilt exception is also a TerminalError, so sagas, exception groups and the end of a handler need no special case.
 If its class is no longer declared, the handler gets the plain TerminalError. Should the handler then take another path
@@ -21,16 +21,19 @@ from contextlib import suppress
 from functools import lru_cache
 from inspect import iscoroutinefunction
 from types import MemberDescriptorType, new_class
-from typing import Any, cast
+from typing import Any, TypeGuard, cast
 
 import msgspec
 
 from holdfast._handler.diagnostics.location import caller
+from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.context import StepOptions
 from holdfast.errors import Cancelled, InvalidValue, RebuiltException, TerminalError, UsageError, text_of
 from holdfast.exception_type import ExceptionType
 from holdfast_proto import protocol_pb2 as pb
+
+logger = SdkLogger()
 
 ATTRIBUTES_BYTES_MAX = 64 * 1024
 """Most bytes of one exception's attributes and arguments. Every replay reads them again."""
@@ -38,6 +41,8 @@ TEXT_CHARACTERS_MAX = 16_384
 """Longest recorded ``str()`` of an exception."""
 CLASSES_MAX = 1_000
 """Most cached classes of rebuilt exceptions."""
+NAMESAKES_MAX = 256
+"""Most classes with one name from which a rebuilt exception inherits."""
 _TERMINAL_ATTRIBUTES = ("message", "code", "metadata")
 _HEAP_TYPE = 1 << 9
 """The flag of classes that are not built into the interpreter."""
@@ -52,6 +57,7 @@ class _Record(msgspec.Struct):
     plain: dict[str, Any] = {}  # attributes that are plain JSON, including `args`
     typed: dict[str, str] = {}  # attributes with a declared type, serialised and in base64
     omitted: dict[str, str] = {}  # for each other attribute, why it is not recorded
+    is_implicit: bool = False  # the step had no `raises`
 
 
 class DeclaredExceptions:
@@ -88,11 +94,11 @@ class DeclaredExceptions:
                 f"retry_if raised {wire.format_error(problem)} for {wire.format_error(error)}"
             ) from problem
 
-    def record(self, error: BaseException) -> pb.FailureMetadata:
+    def record(self, error: BaseException, is_implicit: bool = False) -> pb.FailureMetadata:
         """Return the metadata entry for a declared exception."""
         declared = [self._types[kind] for kind in type(error).__mro__ if kind in self._types]
         classes = [(each.kind.__module__, each.kind.__qualname__) for each in declared]
-        record = _Record(classes, text_of(error)[:TEXT_CHARACTERS_MAX])
+        record = _Record(classes, text_of(error)[:TEXT_CHARACTERS_MAX], is_implicit=is_implicit)
         serdes = {name: serde for each in reversed(declared) for name, serde in each.attributes.items()}
         values = dict(_attributes(error))
         sized: list[tuple[int, str, Any]] = []
@@ -126,13 +132,8 @@ class DeclaredExceptions:
     def rebuild(self, failure: pb.Failure) -> Exception:
         """Return the exception for a step's recorded failure. Raises InvalidValue if the code can't read it."""
         terminal = wire.from_failure(failure)
-        stored = next((item.value for item in failure.metadata if item.key == wire.EXCEPTION_KEY), None)
-        if stored is None:
+        if (record := _record_in(failure)) is None:
             return terminal
-        try:
-            record = msgspec.convert(json.loads(stored), _Record)
-        except (ValueError, msgspec.ValidationError) as error:
-            raise InvalidValue("a step's recorded exception can't be read: is the app's codec missing?") from error
         declared = [found for module, name in record.classes if (found := self._find(module, name)) is not None]
         if not declared:
             return terminal
@@ -152,6 +153,77 @@ class DeclaredExceptions:
         if len(named) > 1:
             named = [each for each in named if each.kind.__module__ == module]
         return named[0] if named else None
+
+
+def exception_metadata(
+    declared: DeclaredExceptions | None, raised: BaseException, failure: TerminalError
+) -> list[pb.FailureMetadata]:
+    """Return the entry that lets the handler rebuild what a step has raised, or none if ``failure`` says it all."""
+    if declared is not None and raised in declared:
+        return [declared.record(raised)]
+    kinds = [kind for kind in type(failure).__mro__ if _is_own_terminal_class(kind) and _can_rebuild(kind)]
+    if not kinds:
+        return []
+    if declared is not None:
+        _warn_of_undeclared(kinds[0].__qualname__)
+        return []
+    return [DeclaredExceptions({kind: ExceptionType(kind) for kind in kinds}, None).record(failure, is_implicit=True)]
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _warn_of_undeclared(name: str) -> None:
+    logger.warning(
+        "a step with `raises` raised %s, which is not listed there, so its handler gets a plain TerminalError",
+        name,
+    )
+
+
+def rebuild_terminal_error(failure: pb.Failure) -> Exception:
+    """Return the exception for the recorded failure of a step without ``raises``. Raises InvalidValue."""
+    terminal, record = wire.from_failure(failure), _record_in(failure)
+    if record is None or not record.is_implicit:
+        return terminal
+    loaded = list(_loaded_subclasses(TerminalError))
+    for module, name in record.classes:
+        named = [kind for kind in loaded if kind.__qualname__ == name]
+        if len(named) > 1:  # The module only breaks ties, so that a class may move.
+            named = [kind for kind in named if kind.__module__ == module] or named
+        if named and (kind := _common_subclass(named[-NAMESAKES_MAX:])) is not None:
+            return _build(kind, terminal, record.text, record.plain, record.omitted)
+    return terminal
+
+
+def _record_in(failure: pb.Failure) -> _Record | None:
+    stored = next((item.value for item in failure.metadata if item.key == wire.EXCEPTION_KEY), None)
+    try:
+        return None if stored is None else msgspec.convert(json.loads(stored), _Record)
+    except (ValueError, msgspec.ValidationError) as error:
+        raise InvalidValue("a step's recorded exception can't be read: is the app's codec missing?") from error
+
+
+def _is_own_terminal_class(kind: type) -> TypeGuard[type[TerminalError]]:
+    """A step that raises Cancelled has not been cancelled, so its handler must not catch that class."""
+    is_subclass = issubclass(kind, TerminalError) and kind is not TerminalError
+    return is_subclass and not issubclass(kind, Cancelled | RebuiltException)
+
+
+def _loaded_subclasses(base: type[TerminalError]) -> Iterator[type[TerminalError]]:
+    for kind in base.__subclasses__():
+        if _is_own_terminal_class(kind):
+            yield kind
+            yield from _loaded_subclasses(kind)
+
+
+def _common_subclass(namesakes: list[type[TerminalError]]) -> type[Exception] | None:
+    """Return a class that each of these catches. A class statement within a handler makes one for each attempt."""
+    newest, *others = dict.fromkeys(reversed(namesakes))
+    if others:
+        names = {"__module__": newest.__module__, "__qualname__": newest.__qualname__}
+        with suppress(TypeError):  # Their bases contradict each other.
+            return new_class(
+                newest.__name__, (RebuiltException, newest, *others), exec_body=lambda body: body.update(names)
+            )
+    return newest if _can_rebuild(newest) else None
 
 
 def declared_exceptions(options: StepOptions) -> DeclaredExceptions | None:
@@ -212,6 +284,8 @@ def _can_rebuild(kind: type[Exception]) -> bool:
 @lru_cache(maxsize=CLASSES_MAX)
 def _rebuilt_class(kind: type[Exception]) -> type[Any]:
     """Return a class with the name of ``kind`` that inherits from it and from TerminalError. Raises TypeError."""
+    if issubclass(kind, RebuiltException):
+        return kind
     bases: tuple[type, ...] = (kind, TerminalError)
     if issubclass(TerminalError, kind):
         bases = (TerminalError,)

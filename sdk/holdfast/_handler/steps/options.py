@@ -11,7 +11,7 @@ import msgspec
 
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.at_most_once import failure_decoder
-from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions
+from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions, rebuild_terminal_error
 from holdfast._handler.steps.retry_after import from_headers
 from holdfast._handler.steps.step import StepPolicy
 from holdfast.context import StepOptions
@@ -20,7 +20,7 @@ from holdfast.limit import Limit
 from holdfast.retry_policy import When, to_ms
 from holdfast_proto import protocol_pb2 as pb
 
-COMMON_OPTIONS = frozenset(("name", "type", "retry"))
+COMMON_OPTIONS = frozenset(("name", "type", "retry", "identity"))
 """A step that has no other options needs neither `failure_options` nor `policy_of`."""
 WEIGHT_MAX = 1_000_000_000
 """The largest count of a rate."""
@@ -31,7 +31,7 @@ class FailureOptions(msgspec.Struct, frozen=True):
 
     timeout_seconds: float | None
     raises: DeclaredExceptions | None
-    decode: Callable[[pb.Failure], Exception] | None  # replaces the future's `decode_failure`
+    decode: Callable[[pb.Failure], Exception]  # replaces the future's `decode_failure`
 
 
 def failure_options(options: StepOptions) -> FailureOptions:
@@ -39,7 +39,7 @@ def failure_options(options: StepOptions) -> FailureOptions:
     timeout = options.get("timeout")
     timeout_seconds = None if timeout is None else to_ms(timeout, "timeout") / 1000
     raises = declared_exceptions(options) if "raises" in options or "retry_if" in options else None
-    decode = None if raises is None else raises.rebuild
+    decode = rebuild_terminal_error if raises is None else raises.rebuild
     return FailureOptions(timeout_seconds, raises, failure_decoder(decode) if options.get("at_most_once") else decode)
 
 

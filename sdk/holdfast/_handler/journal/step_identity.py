@@ -1,0 +1,147 @@
+"""Tells steps with the same name apart, so that a replay does not give one of them the result of another.
+
+A Run command carries a *mark* in `IssuedAt.step`. It is the step's ``identity`` option, which replay compares, or else
+a checksum of its arguments. Arguments may differ on replay without harm, as a timestamp does. So a different checksum
+is a mismatch only when it shows that a step has moved::
+
+    recorded   pay(5)     pay(500)
+    replay     pay(500)   pay(5)      pay(500) has taken the place of pay(5), and is recorded in another place
+
+Only small plain data counts. Any other argument, such as a client, counts as a constant, and so does the rest of a
+large one.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Callable, Mapping
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from hashlib import sha256
+from itertools import chain, islice
+from types import CodeType, FunctionType, MethodType, NoneType
+from typing import Any, cast
+from uuid import UUID
+from zlib import crc32
+
+from holdfast._handler.diagnostics.location import caller
+from holdfast._values.changes import field_names
+from holdfast.errors import InvalidValue, UsageError
+from holdfast.serde import ANY
+from holdfast_proto.protocol_pb2 import IssuedAt
+
+PARTS_MAX = 48
+"""Most values that enter the checksum of one step's arguments."""
+TEXT_CHARACTERS_MAX = 1_024
+"""A longer string enters with its length, its start and its end."""
+IDENTITY_CHARACTERS_MAX = 100
+"""A longer identity is recorded as its start and a hash."""
+_IDENTITY, _ARGUMENTS = b"i", b"a"
+_ARGUMENTS_PREFIX = IssuedAt(step=_ARGUMENTS + bytes(4)).SerializeToString()[:-4]
+_NUMBERS = frozenset((int, float, bool))
+_SHOWN_AS_TEXT = (UUID, Decimal, date, time, timedelta)
+_SCALARS = frozenset((str, bytes, NoneType, *_NUMBERS, UUID, Decimal))
+
+
+def identity_field(identity: object) -> bytes:
+    """Return the encoded mark for the option ``identity``. Raises UsageError."""
+    try:
+        text = ANY.serialize(identity).decode()
+    except InvalidValue as error:
+        raise UsageError(f"a step's identity must be plain data, such as a string: {error}, in {caller()}") from None
+    if len(text) > IDENTITY_CHARACTERS_MAX:
+        text = f"{text[: IDENTITY_CHARACTERS_MAX - 40]}... ({sha256(text.encode()).hexdigest()[:32]})"
+    return IssuedAt(step=_IDENTITY + text.encode()).SerializeToString()
+
+
+def arguments_field(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the encoded mark for a step without an identity; empty if it has no arguments."""
+    if type(function) is not FunctionType or function.__closure__ or function.__defaults__:
+        args = (*args, *_bound_values(function))
+    if kwargs:
+        args = (*args, *chain.from_iterable(sorted(kwargs.items())))
+    if not args:
+        return b""
+    parts: list[object] = []
+    _add_parts(args, parts)
+    return _ARGUMENTS_PREFIX + crc32(ascii(parts).encode()).to_bytes(4)
+
+
+def _bound_values(function: Any) -> list[Any]:
+    """Return the arguments that a partial, a method or a closure holds. Lists and dicts among the variables are left
+    out, because steps often collect their results in them."""
+    if isinstance(function, partial):
+        bound = cast("partial[Any]", function)
+        return [*_bound_values(bound.func), *bound.args, *chain.from_iterable(sorted(bound.keywords.items()))]
+    if isinstance(function, MethodType):
+        return [function.__self__] if field_names(type(function.__self__)) else []
+    if not isinstance(function, FunctionType):
+        return []
+    values = list(function.__defaults__ or ())
+    if function.__closure__ and not _assigns_outer_variables(function.__code__):
+        for cell in function.__closure__:
+            try:
+                values.append(cell.cell_contents)
+            except ValueError:  # The variable has no value yet.
+                continue
+    return [value for value in values if type(value) in _SCALARS or field_names(type(value))]
+
+
+@lru_cache(maxsize=4_096)
+def _assigns_outer_variables(code: CodeType) -> bool:
+    return any(each.opname == "STORE_DEREF" and each.argval in code.co_freevars for each in dis.get_instructions(code))
+
+
+def _add_parts(values: Any, parts: list[object]) -> None:
+    for value in values:
+        if len(parts) >= PARTS_MAX:
+            return
+        kind = cast("Any", type(value))
+        if kind is str or kind is bytes:
+            half = TEXT_CHARACTERS_MAX // 2
+            parts.append(value if len(value) <= TEXT_CHARACTERS_MAX else (len(value), value[:half], value[-half:]))
+        elif kind in _NUMBERS:
+            parts.append(hash(value))  # It is the same in every process, and short for an integer of any size.
+        elif kind is list or kind is tuple:
+            parts.append(len(value))
+            _add_parts(islice(value, PARTS_MAX), parts)
+        elif kind is dict:
+            parts.append(len(value))
+            _add_parts(tuple(islice(chain.from_iterable(value.items()), PARTS_MAX)), parts)
+        elif names := field_names(kind):
+            parts.append(len(names))
+            _add_parts([getattr(value, name, None) for name in names], parts)
+        elif isinstance(value, Enum):
+            parts.append(value.name)
+        else:
+            parts.append(str(value) if isinstance(value, _SHOWN_AS_TEXT) else None)
+
+
+class MovedSteps:
+    """The steps of one attempt whose marks differ from the recorded ones."""
+
+    __slots__ = ("_displaced", "_strays")
+
+    def __init__(self) -> None:
+        # Both map a name and a mark to the command's index in the journal.
+        self._displaced: dict[tuple[str, bytes], int] = {}  # recorded steps whose place another step has taken
+        self._strays: dict[tuple[str, bytes], int] = {}  # issued steps that have taken the place of another
+
+    def find_difference(self, name: str, index: int, recorded: bytes | None, field: bytes) -> str | None:
+        """Take a step whose encoded mark is not in its ``recorded`` command, which is None for a new command. Return
+        the reason if the code does not match the journal."""
+        now = IssuedAt.FromString(field).step
+        before = b"" if recorded is None else IssuedAt.FromString(recorded).step
+        if recorded is not None and before[:1] != now[:1]:
+            return None  # An earlier SDK recorded it, or the code has gained or lost an identity.
+        if before.startswith(_IDENTITY):
+            return f"identity: recorded {before[1:].decode(errors='replace')}, now {now[1:].decode()}"
+        if (earlier := self._displaced.get((name, now))) is not None:
+            return f"Its arguments are those recorded for command {earlier}, whose result went to another call."
+        if recorded is not None:
+            if (earlier := self._strays.get((name, before))) is not None:
+                return f"Its recorded arguments are now those of command {earlier}, which got another call's result."
+            self._displaced[name, before] = self._strays[name, now] = index
+        return None

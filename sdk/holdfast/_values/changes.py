@@ -1,0 +1,178 @@
+"""Refuses a value that would be read back as another one.
+
+A reader builds the declared class from JSON. So an instance of a subclass loses its own fields, and the code that the
+class runs on construction runs a second time: a validator that converts dollars to cents turns 500 into 50,000. Reading
+back costs as much as writing, so it is done only for types that have subclasses or such code.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import fields as dataclass_fields
+from dataclasses import is_dataclass
+from functools import lru_cache
+from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from holdfast._values.json import format_type
+from holdfast.errors import InvalidValue
+
+T = TypeVar("T")
+ALLOWS_CHANGES: ContextVar[bool] = ContextVar("holdfast_allows_changes", default=False)
+"""True in a handler whose journal may already hold such values, and for JSON that no Python type will read."""
+_CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
+_PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
+_SEQUENCES = (list, tuple, deque)
+
+
+def cached_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """`lru_cache` for a function of a class. mypy does not know that every class is hashable."""
+    return lru_cache(maxsize=4_096)(function)
+
+
+@contextmanager
+def allowing_changes() -> Generator[None]:
+    token = ALLOWS_CHANGES.set(True)
+    try:
+        yield
+    finally:
+        ALLOWS_CHANGES.reset(token)
+
+
+class ChangeCheck:
+    """The check for the values of one type."""
+
+    __slots__ = ("_classes", "_runs_code")
+
+    def __init__(self, classes: list[type], runs_code: bool) -> None:
+        self._classes = classes
+        self._runs_code = runs_code
+
+    def check(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
+        """Raise InvalidValue if reading ``data`` loses or changes a part of ``value``."""
+        if not (self._runs_code or any(map(type.__subclasses__, self._classes))) or ALLOWS_CHANGES.get():
+            return
+        try:
+            restored = read(data)
+        except Exception:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
+            return
+        for change in _changes(value, restored, "$", self._runs_code):
+            raise InvalidValue(f"it would not arrive unchanged: {change}")
+
+
+def check_for(type_hint: Any) -> ChangeCheck | None:
+    """Return the check for a type, or None if it has no classes with fields and no validators."""
+    parts = list(_parts(type_hint, set()))
+    classes = [part for part in parts if isinstance(part, type) and field_names(part)]
+    runs_code = any(map(_runs_code, parts))
+    return ChangeCheck(classes, runs_code) if classes or runs_code else None
+
+
+@cached_by_class
+def rebuilds_with_code(kind: type) -> bool:
+    """Return whether constructing this class, or that of one of its fields, runs code that may change a value."""
+    return bool(field_names(kind)) and any(map(_runs_code, _parts(kind, set())))
+
+
+def _parts(hint: Any, seen: set[type]) -> Iterator[Any]:
+    """Yield a type, and the types and annotations that it is made of."""
+    kind: Any = get_origin(hint) or hint
+    for argument in get_args(hint):
+        yield from _parts(argument, seen)
+    if not isinstance(kind, type):
+        yield hint
+    elif kind not in seen:  # A type may contain itself.
+        seen.add(kind)
+        yield kind
+        for member in _member_hints(kind):
+            yield from _parts(member, seen)
+
+
+def _member_hints(kind: Any) -> list[Any]:
+    if (fields := getattr(kind, "__pydantic_fields__", None)) is not None:
+        return [part for field in fields.values() for part in (field.annotation, *field.metadata)]
+    if not (field_names(kind) or issubclass(kind, dict | tuple)):  # TypedDict and NamedTuple have fields too.
+        return []
+    try:
+        return list(get_type_hints(kind, include_extras=True).values())
+    except (NameError, TypeError):  # The serde reports a hint that it needs and can't resolve.
+        return []
+
+
+def _runs_code(part: Any) -> bool:
+    if not isinstance(part, type):
+        return type(part).__name__.endswith("Validator")  # pydantic's AfterValidator and the like, in Annotated
+    decorators = getattr(part, "__pydantic_decorators__", None)
+    return (
+        any(hasattr(part, hook) for hook in _CONSTRUCTION_HOOKS)
+        or any(getattr(decorators, name, None) for name in _PYDANTIC_VALIDATORS)
+        or bool(getattr(part, "__pydantic_post_init__", None) or getattr(part, "__pydantic_custom_init__", None))
+        or any(field.converter for field in getattr(part, "__attrs_attrs__", ()))
+    )
+
+
+@cached_by_class
+def field_names(kind: Any) -> tuple[str, ...]:
+    """Return the fields of a dataclass, a struct, an attrs class or a pydantic model; none for other classes."""
+    if is_dataclass(kind):
+        return tuple(field.name for field in dataclass_fields(kind))
+    attrs = [field.name for field in getattr(kind, "__attrs_attrs__", ())]
+    return tuple(getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__struct_fields__", None) or attrs)
+
+
+def _changes(sent: Any, read: Any, place: str, compares_values: bool) -> Iterator[str]:
+    """Describe the parts that differ. Another container, or another type with the same JSON, is no difference."""
+    kind, read_kind = cast("Any", type(sent)), cast("Any", type(read))
+    if (names := field_names(read_kind)) and isinstance(sent, read_kind):
+        if kind is not read_kind:
+            yield from _lost_fields(kind, read, place)
+        for name in names:
+            yield from _changes(
+                getattr(sent, name, None), getattr(read, name, None), f"{place}.{name}", compares_values
+            )
+    elif isinstance(sent, _SEQUENCES) and isinstance(read, _SEQUENCES) and _has_same_length(sent, read):
+        for number, pair in enumerate(zip(cast("list[Any]", sent), cast("list[Any]", read), strict=True)):
+            yield from _changes(*pair, f"{place}[{number}]", compares_values)
+    elif isinstance(sent, Mapping) and isinstance(read, Mapping):
+        for name in cast("Mapping[Any, Any]", sent):
+            if name in read:
+                yield from _changes(sent[name], read[name], f"{place}.{name}", compares_values)
+    elif compares_values and _is_comparable(kind, read_kind) and _differs(sent, read):
+        yield (
+            f"reading `{place}` runs a validator or a post-init method again, which changes it. Let that code leave a "
+            "converted value as it is, or convert the value before you construct the class"
+        )
+
+
+def _has_same_length(one: Any, other: Any) -> bool:
+    return len(one) == len(other)
+
+
+def _is_comparable(kind: type, read_kind: type) -> bool:
+    """An object under `Any` is read as a dict, and a dict or a list may stand for a declared class or a set."""
+    has_no_fields = not (field_names(kind) or field_names(read_kind))
+    return has_no_fields and issubclass(kind, set | frozenset) == issubclass(read_kind, set | frozenset)
+
+
+def _differs(sent: Any, read: Any) -> bool:
+    try:
+        if sent == read:
+            return False
+        texts = {msgspec.json.encode(each, enc_hook=str, order="deterministic").strip(b'"') for each in (sent, read)}
+    except (TypeError, ValueError):  # An array has no truth value, and some sets have no order.
+        return False
+    return len(texts) > 1
+
+
+def _lost_fields(kind: Any, read: Any, place: str) -> Iterator[str]:
+    problem = f"`{place}` is a {format_type(kind)}, and would be read as a {format_type(type(read))}"
+    if lost := [name for name in field_names(kind) if not hasattr(read, name)]:
+        yield f"{problem}, without {', '.join(lost)}. Declare that class, or a union of the classes that may occur"
+    elif not getattr(kind, "__pydantic_generic_metadata__", {}).get("origin"):
+        # No data is lost, and programs that only add methods in a subclass rely on this.
+        warnings.warn(f"{problem}; declare that class if the reader needs it", RuntimeWarning, stacklevel=2)

@@ -56,18 +56,17 @@ class LockstepThreads:
         self._loop_may_run = threading.Semaphore(0)
         self._sleeping: dict[threading.Event, asyncio.TimerHandle] = {}
         self._is_killing = False
-        submit, on_loop = pool.submit, pool.on_loop
+        run, on_loop = pool.run, pool.on_loop
 
-        def submit_and_wait(*arguments: Any) -> Any:
-            job = submit(*arguments)
+        def run_and_wait(*arguments: Any) -> None:
+            run(*arguments)
             self._wait_for_thread()
-            return job
 
         def finish(callback: Callable[[], None]) -> None:
             on_loop(callback)
             self._loop_may_run.release()
 
-        pool.submit, pool.on_loop = submit_and_wait, finish
+        pool.run, pool.on_loop = run_and_wait, finish
 
     def sleep(self, seconds: float) -> None:
         """Block the calling worker thread for virtual seconds. Raises InterruptedError after `kill`."""

@@ -11,9 +11,11 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import partial
 from weakref import WeakSet
 
 from holdfast._handler.environment import AttemptEnvironment
+from holdfast._invitations import Invitations
 from holdfast._schedule_inputs import with_encoded_inputs
 from holdfast._sdk_logger import SdkLogger
 from holdfast._session import Handlers, Session
@@ -43,6 +45,8 @@ class SessionHost(ABC):
         self._servers: list[asyncio.AbstractServer] = []
         self._draining = False
         self._has_drained = False
+        assert environment.capacity is not None
+        self._invitations = Invitations(environment.capacity)
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
 
@@ -61,6 +65,7 @@ class SessionHost(ABC):
         self._draining = True
         steps = self._environment.steps
         self._withhold_steps()
+        self._invitations.close()
         for session in list(self._sessions):
             session.drain()
         loop = asyncio.get_running_loop()
@@ -106,6 +111,10 @@ class SessionHost(ABC):
         session = Session(self._handlers, self._environment, self._manifest.sdk)
         session.draining = self._draining
         self._sessions[session] = call
+        session.on_invite = partial(self._invitations.answered, session)
+        session.on_waiting = lambda waiting: self._invitations.announced(
+            session, waiting, self._handlers.get((waiting.service, waiting.handler))
+        )
         heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, lambda: send_heartbeat())
 
         def receive(flush: bytes) -> None:
@@ -123,6 +132,7 @@ class SessionHost(ABC):
                 return
             logger.debug("session with %s ended: %s %s", session.peer_name, code.name, details)
             heartbeat.cancel()
+            self._invitations.forget(session)
             session.close()
             if on_end is not None:
                 on_end(code, details)
@@ -130,6 +140,7 @@ class SessionHost(ABC):
         def send_heartbeat() -> None:
             nonlocal heartbeat
             session.send_heartbeat()
+            session.report_capacity()
             heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, send_heartbeat)
 
         call.on_message, call.on_end = receive, end

@@ -16,7 +16,6 @@ from holdfast._handler.steps.executor import RESULT_BYTES_MAX
 from holdfast._http.application import Application as Application
 from holdfast._http.identity import IdentityKeys
 from holdfast.codec import Codec
-from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX
 from holdfast.interceptor import Interceptor
 from holdfast_proto.framing import FRAME_BYTES_MAX
 
@@ -32,8 +31,9 @@ def app(
     interceptors: Iterable[Interceptor] = (),
     codec: Codec | None = None,
     bidirectional: bool = True,
-    handler_threads: int = HANDLER_THREADS_MAX,
-    step_threads: int = STEP_THREADS_MAX,
+    concurrency: int | None = None,
+    handler_threads: int | None = None,
+    step_threads: int | None = None,
     step_result_bytes_max: int = RESULT_BYTES_MAX,
     request_bytes_max: int = REQUEST_BYTES_MAX,
     log_level: int | None = logging.INFO,
@@ -56,6 +56,7 @@ def app(
         interceptors=interceptors,
         codec=codec,
         bidirectional=bidirectional,
+        concurrency=concurrency,
         handler_threads=handler_threads,
         step_threads=step_threads,
         step_result_bytes_max=step_result_bytes_max,

@@ -121,7 +121,9 @@ class Attempt:
 
     __slots__ = (
         "_async_runner",
+        "_capacity",
         "_context",
+        "_deferred",
         "_definition",
         "_emitter",
         "_entries_left",
@@ -143,6 +145,7 @@ class Attempt:
         "_stream",
         "_suspend_by_ms",
         "final_state",
+        "has_sent",
         "is_queued",
         "phase",
     )
@@ -184,6 +187,10 @@ class Attempt:
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
+        self._capacity = environment.capacity
+        self._deferred: tuple[tuple[int, int], ...] = ()  # permits and retries of steps that wait for a slot
+        self.has_sent = False
+        """Whether the node has received anything to store."""
         self._is_traced = False
         self._inherited: StateSnapshot | None = None
         self.final_state: StateSnapshot | None = None
@@ -211,11 +218,9 @@ class Attempt:
         elif code == _CONFIRM:
             self._is_speculative = False
         elif code == MessageType.STEP_LIMIT:
-            if self._steps is not None:
-                self._steps.admitted(ep.StepLimit.FromString(body).step)
+            self._release_step(code, ep.StepLimit.FromString(body).step)
         elif code == MessageType.STEP_REPORT:
-            if self._steps is not None:
-                self._steps.retry(ep.StepReport.FromString(body).step)
+            self._release_step(code, ep.StepReport.FromString(body).step)
         elif code == MessageType.LIST_ITEMS:
             self._journal.receive_list_items(body)
         elif code == MessageType.STEP_START:
@@ -227,6 +232,14 @@ class Attempt:
         elif code != MessageType.COMMAND_ACK:
             raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         return True
+
+    def _release_step(self, code: int, step: int) -> None:
+        """Start a step that has got its permit, or whose retry is due, as soon as the attempt has a slot."""
+        slots = None if self._capacity is None else self._capacity.slots
+        if slots is not None and self not in slots.holders:
+            self._deferred += ((code, step),)
+        elif self._steps is not None:
+            (self._steps.admitted if code == MessageType.STEP_LIMIT else self._steps.retry)(step)
 
     def inherit(self, state: StateSnapshot) -> None:
         """Let a queued attempt start with the next `advance`, on this state."""
@@ -275,7 +288,14 @@ class Attempt:
         """Return whether an ``async def`` handler is ready to run. A handler in a thread is advanced here."""
         if self.phase is not RUNNING or self.is_queued or self._stream.congested:
             return False
+        capacity = self._capacity
+        if capacity is not None and capacity.is_watching and not capacity.may_run(self):
+            return False
         try:
+            if self._deferred:
+                deferred, self._deferred = self._deferred, ()
+                for code, step in deferred:
+                    self._release_step(code, step)
             if self._emitter is not None:
                 self._emitter.flush()
             if self._async_runner is not None:
@@ -325,6 +345,47 @@ class Attempt:
         """Whether the attempt only waits for what its handler awaits. Otherwise any `advance` may suspend it: on the
         node's request, or to free its thread."""
         return self._async_runner is not None and self._suspend_by_ms is None
+
+    # ---------------------------------------------------------------- for `Capacity`
+
+    @property
+    def definition(self) -> HandlerDefinition:
+        return self._definition
+
+    @property
+    def is_new(self) -> bool:
+        """Whether its handler has not been started."""
+        return self._runner is None
+
+    @property
+    def is_invited(self) -> bool:
+        return self._opening is not None and self._opening.invited
+
+    @property
+    def has_detached_steps(self) -> bool:
+        """Whether it has yet to adopt steps that an earlier attempt has left in this process."""
+        return self._may_adopt and self._environment.steps.detached.has_steps(self._invocation.id, self.created_ms)
+
+    @property
+    def has_input(self) -> bool:
+        """Whether `advance` would run the handler or start a step."""
+        return bool(self._journal.notifications or self._deferred or (self._context and self._context.new_steps))
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the handler or a step runs, or is about to."""
+        if self._opening is not None and self._opening.request_response:
+            return True  # It ends its response instead of waiting.
+        return not self.is_blocked or self.is_new or (self._steps is not None and self._steps.is_working)
+
+    @property
+    def awaits_thread(self) -> bool:
+        return type(self._runner) is ThreadRunner and self._runner.awaits_thread
+
+    @property
+    def is_executing(self) -> bool:
+        """Whether ending it now could interrupt the handler or a step."""
+        return not (self.is_blocked or self.awaits_thread) or (self._steps is not None and self._steps.is_executing)
 
     # ---------------------------------------------------------------- starting
 
@@ -416,6 +477,8 @@ class Attempt:
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)
         runner.start(function, args, kwargs, variables)
+        if self._async_runner is None and self._capacity is not None and self.awaits_thread:
+            self._capacity.handler_waits(self)
 
     def _must_yield(self) -> bool:
         return self._environment.slices.must_yield(self.advance)
@@ -427,6 +490,8 @@ class Attempt:
         journal, context, runner = self._journal, self._context, self._runner
         if context is None or runner is None:
             return  # The attempt has ended.
+        if self._capacity is not None and self._capacity.is_watching:
+            self._capacity.changed(self)
         try:
             outcome = runner.outcome
             adopts = self._may_adopt and self._adopt_steps(context)
@@ -618,6 +683,8 @@ class Attempt:
         if self._journal.known_left and self._journal.delivered > self._replayed:
             self._replayed = self._journal.delivered
             self._stream.send([EXECUTING])
+        if self._capacity is not None and self._capacity.is_waiting(self):
+            self._stream.send([EXECUTING])  # An older node can't take it back.
         if self._steps is None:
             return
         self._steps.release_recorded()
@@ -638,11 +705,23 @@ class Attempt:
         self._journal.out = []
 
     def send_held(self) -> None:
-        """Send the held commands, if there are any."""
-        if self._held:
+        """Send the held commands, if there are any. While the attempt may still leave without a trace, they stay."""
+        if not self._held:
+            return
+        if self._capacity is not None and self._capacity.is_waiting(self) and self._is_traceless and self.is_returnable:
+            self._environment.held.add(self, self._is_traced)
+        else:
             self.send_frames([])
 
+    @property
+    def _is_traceless(self) -> bool:
+        """Whether all that the attempt has done is something that a replay repeats."""
+        return not self.has_sent and self._emitter is None and not self.is_executing
+
     def send_frames(self, frames: list[bytes]) -> None:
+        self.has_sent = True
+        if self._capacity is not None and self._capacity.is_watching:
+            self._capacity.changed(self)
         if self._held:
             frames, self._held = self._held + frames, []
             self._environment.held.discard(self)
@@ -716,7 +795,13 @@ class Attempt:
         """
         if not self.is_returnable:
             return False
-        if self._steps is not None:
+        if self._is_traceless:  # It stays an invocation that has not begun: it can expire, or go to a newer version.
+            self._held = []
+            self._environment.held.discard(self)
+            self._journal.take_outgoing()
+            if self._invocation.logged:
+                self._invocation.take_lines()
+        elif self._steps is not None:
             self._steps.release_permits()
         if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.
             self._end(encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString()))
@@ -817,7 +902,10 @@ class Attempt:
         if self._held:
             self._held = []
             self._environment.held.discard(self)
+        running = list(steps.executing) if detach and steps is not None else []
         if steps is not None:
             steps.close(detach)
+        if self._capacity is not None and self._capacity.is_watching:
+            self._capacity.ended(self, running)
         if runner is not None:
             runner.close()

@@ -11,6 +11,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
 from threading import get_ident
 
+from holdfast._handler.capacity import Capacity
 from holdfast._handler.clock import NodeClock, monotonic_ms, wall_ms
 from holdfast._handler.diagnostics.failure import FailureLog
 from holdfast._handler.held_commands import HeldCommands
@@ -42,6 +43,8 @@ class AttemptEnvironment:
     """Suspend on request even if a step's result is about to arrive. Tests use this to replay at every await."""
     on_completed: Callable[[], None] | None = None
     """Called when an attempt in a session has run its invocation to the end."""
+    capacity: Capacity | None = None
+    """None if the process takes all work."""
     held: HeldCommands = field(init=False)
     slices: TimeSlices = field(init=False)
     failures: FailureLog = field(default_factory=FailureLog)

@@ -32,9 +32,9 @@ logger = SdkLogger()
 class Job:
     """One claim on a thread of `WorkerThreads`, which alone changes it."""
 
-    __slots__ = ("abandoned", "function", "has_ended", "on_end", "since")
+    __slots__ = ("abandoned", "function", "has_ended", "on_end", "on_wanted", "since")
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], on_wanted: Callable[[], None] | None = None) -> None:
         self.function = function
         """Names the job in warnings."""
         self.since = 0.0
@@ -44,6 +44,8 @@ class Job:
         self.has_ended = False
         self.on_end: list[Callable[[], None]] = []
         """Callbacks that run on the event loop when the job has ended."""
+        self.on_wanted = on_wanted
+        """Called by `WorkerThreads.reclaim`, so that the job ends if it only waits."""
 
     def abandon(self) -> None:
         self.abandoned = True
@@ -73,10 +75,20 @@ class WorkerThreads:
         self._finished: deque[Callable[[], None]] = deque()
         self._waking = False
         self._lock = Lock()
-        self._ended = 0  # number of jobs that have ended
+        self.ended = 0
+        """The number of jobs that have ended."""
+        self.is_reclaiming = False
         self._is_monitoring = False
         self.stuck = ""
         """A description of the running jobs while the pool is starved; otherwise empty."""
+
+    @property
+    def size(self) -> int:
+        return self._threads_max
+
+    @property
+    def shortage(self) -> str:
+        return self.stuck or f"all {self._threads_max} threads of {self._name} are in use"
 
     @property
     def waiting(self) -> int:
@@ -88,25 +100,37 @@ class WorkerThreads:
         """The number of threads that no job holds."""
         return self._threads_max - len(self._jobs)
 
-    def submit(self, work: Work, done: Callable[[], None], function: Callable[..., Any]) -> Job:
+    def submit(self, job: Job, work: Work, done: Callable[[], None]) -> None:
         """Run ``work`` as soon as a thread is free, and then ``done`` on the event loop."""
-        job = Job(function)
         self.reserve(job, lambda _: self.run(job, work, done))
-        return job
 
-    def reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> None:
-        """Call ``on_reserved`` when the job holds a thread, which may be at once. `run` or `release` must follow."""
+    def is_waiting(self, job: Job) -> bool:
+        return job in self._waiting
+
+    def reclaim(self) -> None:
+        """Ask the jobs that hold a thread to give it up if they only wait."""
+        self.is_reclaiming = True
+        try:
+            for job in list(self._jobs):
+                if job.on_wanted is not None:
+                    job.on_wanted()
+        finally:
+            self.is_reclaiming = False
+
+    def reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> bool:
+        """Call ``on_reserved`` when the job holds a thread; `run` or `release` must follow. Return whether it waits."""
         if len(self._jobs) < self._threads_max and not self._waiting:
             self._jobs[job] = None
             job.since = self._loop.time()
             on_reserved(job)
-            return
+            return False
         self._waiting[job] = on_reserved
         if not self._is_monitoring:
             self._is_monitoring = True
             self._loop.call_later(
-                STARVATION_WARNING_SECONDS, self._check_starvation, self._ended, STARVATION_WARNING_SECONDS
+                STARVATION_WARNING_SECONDS, self._check_starvation, self.ended, STARVATION_WARNING_SECONDS
             )
+        return True
 
     def release(self, job: Job) -> None:
         """End a job that was not run: it leaves the queue, or gives up its thread."""
@@ -121,7 +145,7 @@ class WorkerThreads:
 
         def finish() -> None:
             del self._jobs[job]
-            self._ended += 1
+            self.ended += 1
             job.has_ended = True
             try:
                 while job.on_end:
@@ -191,7 +215,7 @@ class WorkerThreads:
         if not self._waiting or not self._jobs:
             self._is_monitoring, self.stuck = False, ""
             return
-        if self._ended != ended:
+        if self.ended != ended:
             self.stuck, seconds = "", STARVATION_WARNING_SECONDS
         else:
             self.stuck = self._describe_holders()
@@ -204,7 +228,7 @@ class WorkerThreads:
                 self.waiting,
             )
             seconds *= 2
-        self._loop.call_later(seconds, self._check_starvation, self._ended, seconds)
+        self._loop.call_later(seconds, self._check_starvation, self.ended, seconds)
 
     def _describe_holders(self) -> str:
         now, held = self._loop.time(), list(self._jobs)

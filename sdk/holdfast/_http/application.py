@@ -14,6 +14,7 @@ The *manifest* lists the app's services, handlers and schedules. An *attempt* is
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from contextvars import copy_context
 
 from google.protobuf.message import DecodeError
 
+from holdfast._handler.capacity import Capacity
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.registration import ServiceBase
 from holdfast._handler.steps.executor import StepExecutor
@@ -29,10 +31,12 @@ from holdfast._handler.threads import WorkerThreads
 from holdfast._http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
 from holdfast._http.identity import IdentityKeys
 from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Scope, Send, response_body, response_start
+from holdfast._process.options import concurrency_option
 from holdfast._schedule_inputs import with_encoded_inputs, with_stored_inputs
 from holdfast._sdk_logger import SdkLogger
 from holdfast.codec import Codec
 from holdfast.discovery import check_services, handlers_of, manifest
+from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX
 from holdfast.errors import DefinitionError
 from holdfast.interceptor import Interceptor
 from holdfast.logging import set_up as set_up_logging
@@ -62,8 +66,9 @@ class Application:
         interceptors: Iterable[Interceptor],
         codec: Codec | None,
         bidirectional: bool,
-        handler_threads: int,
-        step_threads: int,
+        concurrency: int | None = None,
+        handler_threads: int | None,
+        step_threads: int | None,
         step_result_bytes_max: int,
         request_bytes_max: int,
         frame_bytes_max: int,
@@ -76,6 +81,11 @@ class Application:
         self._must_warn = warns_if_unsigned and identity_keys is None
         self._codec = codec
         self._bidirectional = bidirectional
+        self._concurrency = concurrency_option(concurrency, os.environ)
+        if handler_threads is None:
+            handler_threads = max(HANDLER_THREADS_MAX, self._concurrency or 0)
+        if step_threads is None:
+            step_threads = max(STEP_THREADS_MAX, self._concurrency or 0)
         self._handler_threads_max = _positive(handler_threads, "handler_threads")
         self._step_threads_max = _positive(step_threads, "step_threads")
         self._step_result_bytes_max = _positive(step_result_bytes_max, "step_result_bytes_max")
@@ -178,7 +188,13 @@ class Application:
             steps = StepExecutor(loop, step_threads, result_bytes_max=self._step_result_bytes_max)
             telemetry = steps.watch = Telemetry.installed()
             self._environment = AttemptEnvironment(
-                loop, steps, handler_threads, codec=self._codec, telemetry=telemetry, context=self._context
+                loop,
+                steps,
+                handler_threads,
+                codec=self._codec,
+                telemetry=telemetry,
+                context=self._context,
+                capacity=Capacity(steps, handler_threads, self._concurrency, can_invite=False),
             )
         return self._environment
 

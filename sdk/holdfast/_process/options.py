@@ -11,6 +11,8 @@ from holdfast_proto.quantity import BadQuantity, parse_size, plain_digits
 
 PROCESSES_MAX = 256
 """Each process holds a session with every node, so a mistyped count would also burden the cluster."""
+CONCURRENCY_MAX = 1_000_000
+"""Far more handlers than one process can hold."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,15 @@ def process_options(
     if count is not None and count > PROCESSES_MAX:
         raise DefinitionError(f"processes (HOLDFAST_PROCESSES) is {count}, and the limit is {PROCESSES_MAX}")
     return ProcessOptions(count, _size(*chosen(memory_max, "memory_max")), _count(*chosen(calls_max, "calls_max")))
+
+
+def concurrency_option(concurrency: int | None, environment: Mapping[str, str]) -> int | None:
+    """Validate ``concurrency``. Raises DefinitionError."""
+    name = "concurrency (HOLDFAST_CONCURRENCY)"
+    count = _count(text.strip_input(environment.get("HOLDFAST_CONCURRENCY", "")) or concurrency, name)
+    if count is not None and count > CONCURRENCY_MAX:
+        raise DefinitionError(f"{name} is {count}, and the limit is {CONCURRENCY_MAX}")
+    return count
 
 
 def _count(given: object, name: str) -> int | None:

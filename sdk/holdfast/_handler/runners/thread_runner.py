@@ -49,10 +49,10 @@ class ThreadRunner:
     __slots__ = (
         "_awaits",
         "_calls",
-        "_function",
         "_interruption",
         "_invocation",
         "_is_shielding",
+        "_job",
         "_journal",
         "_must_yield",
         "_on_blocked",
@@ -82,7 +82,7 @@ class ThreadRunner:
         self._on_blocked = on_blocked
         self._must_yield = must_yield
         self._yielded = False
-        self._function = function
+        self._job: Job | None = Job(function, self._on_wanted)  # None once the attempt has ended
         self._state = _State.RUNNING
         self._awaits: BlockingFuture[Any] | None = None
         self._is_shielding = False  # A cancellation ends the wait for `_awaits`, but leaves that future alone.
@@ -97,7 +97,11 @@ class ThreadRunner:
 
     @property
     def should_suspend(self) -> bool:
-        return self._state is _State.BLOCKED and self._threads.waiting > 0
+        return self._state is _State.BLOCKED and (self._threads.waiting > 0 or self._threads.is_reclaiming)
+
+    @property
+    def awaits_thread(self) -> bool:
+        return self._job is not None and self._threads.is_waiting(self._job)
 
     def future(self, decode: Decode[T]) -> BlockingFuture[T]:
         return BlockingFuture(decode, self)  # type: ignore[abstract]  # see `holdfast.context.Future`
@@ -121,7 +125,12 @@ class ThreadRunner:
             variables.run(CURRENT.set, (self._invocation, True, 0))
             variables.run(self._run, function, args, kwargs)
 
-        self._threads.submit(work, self._ended, self._function)
+        assert self._job is not None
+        self._threads.submit(self._job, work, self._ended)
+
+    def _on_wanted(self) -> None:
+        if self._state is _State.BLOCKED and not self._journal.notifications:
+            self._on_blocked()
 
     def advance(self) -> None:
         """Deliver the queued notifications.
@@ -167,6 +176,9 @@ class ThreadRunner:
         self._journal.close()
         if self._calls.calls:
             self._calls.close()
+        job, self._job = self._job, None
+        if job is not None and self._threads.is_waiting(job):
+            self._threads.release(job)
         if self._state is _State.ENDED:
             self.outcome = None  # Break the reference cycle: error, handler frames, context, this runner.
         if self._state is _State.BLOCKED:

@@ -109,6 +109,7 @@ PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 _AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
 _UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
+_WORKING = (QUEUED, AWAITING_START, RUNNING)
 _ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
 
 
@@ -170,6 +171,21 @@ class AttemptSteps:
     def is_idle(self) -> bool:
         """Whether no step runs. Failed steps may be waiting for their retries."""
         return len(self.executing) == len(self._backing_off)
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a step runs, is about to, or has a result that the handler is about to receive."""
+        if any(step.phase in _WORKING for step in self.executing):
+            return True
+        return any(not step.is_settled for step in self._proposed)
+
+    @property
+    def is_executing(self) -> bool:
+        """Whether ending the attempt now could interrupt a step."""
+        return any(
+            step.phase is AWAITING_START or (step.phase is RUNNING and not _awaits_task(step))
+            for step in self.executing
+        )
 
     @property
     def awaiting_permit(self) -> list[int]:
@@ -724,6 +740,11 @@ def _is_final(step: Step, error: BaseException) -> bool:
 def _may_retry(step: Step, elapsed_ms: int) -> bool:
     """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
+
+
+def _awaits_task(step: Step) -> bool:
+    """Return whether a RUNNING step has called nothing yet, because its task has not had its turn."""
+    return step.kind.is_async and step.around is None and not step.has_begun
 
 
 def _notes(step: Step) -> StepNotes | None:

@@ -23,8 +23,10 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from os import getpid
 from threading import local
+from time import monotonic
 from typing import Any, Protocol
 
+from holdfast._handler.pool import Pool
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources, needed_by
@@ -41,6 +43,8 @@ _thread_state = local()
 """Holds the ``step`` and ``job`` that the current thread is running."""
 
 
+LAG_SECONDS = 0.4
+"""The event loop lags if work waits this long for its turn."""
 RETURNED_GRACE_SECONDS = 1.0
 """How much longer an execution may take if its thread has returned in time, but the event loop has not seen that."""
 
@@ -73,6 +77,10 @@ class Facilities(Protocol):
     stalls: Stalls
     resources: OpenResources
     abandoned: AbandonedThreads
+    on_wait: Callable[[Step, Pool], None]
+    """Called when a step has to wait for a thread or a permit."""
+    on_late: Callable[[Step], None]
+    """Called when a step's task starts more than `LAG_SECONDS` late. The step may be cancelled in a callback."""
 
     def now_ms(self) -> int: ...
 
@@ -160,7 +168,12 @@ class Execution:
             self._ask()
         else:
             self._reserved = job = Job(self._step.function)
-            self._facilities.threads.reserve(job, self._ask)
+            self._reserve(job, self._ask)
+
+    def _reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> None:
+        threads = self._facilities.threads
+        if threads.reserve(job, on_reserved):
+            self._facilities.on_wait(self._step, threads)
 
     def _ask(self, job: Job | None = None) -> None:
         """Begin now that the step has all that it needs, unless the handler or the holder objects."""
@@ -181,7 +194,7 @@ class Execution:
             return
         step.begin(facilities.now_ms())
         if job is None:
-            self._run_task(self._call_async(step.kwargs))
+            self._run_task(self._call_async(step.kwargs, monotonic()))
             return
         self._reserved, self._call = None, _ThreadCall(job)
         facilities.threads.run(job, partial(self._call.run, step, self._context, step.kwargs, None), self._returned)
@@ -215,8 +228,10 @@ class Execution:
             call.job.abandon()
             self._facilities.abandoned.add(self._step.invocation.id, self._step.completion_id, call.job)
 
-    async def _call_async(self, kwargs: Mapping[str, Any]) -> Any:
+    async def _call_async(self, kwargs: Mapping[str, Any], queued_at: float | None = None) -> Any:
         step = self._step
+        if queued_at is not None and monotonic() - queued_at > LAG_SECONDS:
+            await self._report_lag()
         self._is_called = True
         try:
             awaitable = step.function(*step.args, **kwargs)
@@ -226,6 +241,10 @@ class Execution:
             return await awaitable
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
+
+    async def _report_lag(self) -> None:
+        self._facilities.on_late(self._step)
+        await asyncio.sleep(0)
 
     def _returned(self) -> None:
         call = self._call
@@ -273,7 +292,7 @@ class GuardedExecution(Execution):
         return self._timeout.expired()
 
     def start(self) -> None:
-        self._run_task(self._within_limit())
+        self._run_task(self._within_limit(monotonic()))
 
     def permit_start(self) -> None:
         self._decision.set_result(None)
@@ -281,18 +300,23 @@ class GuardedExecution(Execution):
     def refuse_start(self, error: BaseException) -> None:
         self._decision.set_result(error)
 
-    async def _within_limit(self) -> Any:
-        limit, limits = self._step.policy.limit, self._facilities.limits
+    async def _within_limit(self, queued_at: float) -> Any:
+        if monotonic() - queued_at > LAG_SECONDS:
+            await self._report_lag()
+        limit = self._step.policy.limit
         if limit is None or limit.name:
             return await self._prepare_and_run()
-        await limits.acquire(limit)
+        permits = self._facilities.limits.of(limit)
+        if permits.is_used_up:
+            self._facilities.on_wait(self._step, permits)
+        await permits.acquire()
         try:
             return await self._prepare_and_run()
         finally:
             if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
-                self._call.job.on_end.append(partial(limits.release, limit))
+                self._call.job.on_end.append(permits.release)
             else:
-                limits.release(limit)
+                permits.release()
 
     async def _prepare_and_run(self) -> Any:
         step, facilities = self._step, self._facilities
@@ -327,7 +351,7 @@ class GuardedExecution(Execution):
     async def _reserve_thread(self) -> Job:
         if self._reserved is None:
             self._reserved, is_reserved = Job(self._step.function), asyncio.Event()
-            self._facilities.threads.reserve(self._reserved, lambda _: is_reserved.set())
+            self._reserve(self._reserved, lambda _: is_reserved.set())
             try:
                 await is_reserved.wait()
             except asyncio.CancelledError:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Protocol
 
+from holdfast._handler.pool import Pool
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.detached import DetachedSteps
 from holdfast._handler.steps.execution import Execution, GuardedExecution
@@ -49,6 +50,8 @@ class StepExecutor:
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
         self.detached = DetachedSteps(self)
+        self.on_wait: Callable[[Step, Pool], None] = lambda step, pool: None
+        self.on_late: Callable[[Step], None] = lambda step: None
 
     @property
     def waiting(self) -> int:

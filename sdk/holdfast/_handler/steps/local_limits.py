@@ -8,21 +8,48 @@ from weakref import WeakKeyDictionary
 from holdfast.limit import Limit
 
 
-class LocalLimits:
-    def __init__(self) -> None:
-        self._semaphores: WeakKeyDictionary[Limit, asyncio.Semaphore] = WeakKeyDictionary()
-        self.waiting = 0
-        """The number of steps that wait for a permit."""
+class LocalLimit:
+    """The permits of one limit. Implements `Pool`."""
 
-    async def acquire(self, limit: Limit) -> None:
-        semaphore = self._semaphores.get(limit)
-        if semaphore is None:
-            semaphore = self._semaphores[limit] = asyncio.Semaphore(limit.at_once or 1)
+    def __init__(self, size: int) -> None:
+        self.size = self.free = size
+        self.waiting = 0
+        self.ended = 0
+        self._semaphore = asyncio.Semaphore(size)
+
+    @property
+    def shortage(self) -> str:
+        return f"a step's Limit({self.size}) is used up"
+
+    @property
+    def is_used_up(self) -> bool:
+        return self._semaphore.locked()
+
+    async def acquire(self) -> None:
         self.waiting += 1
         try:
-            await semaphore.acquire()
+            await self._semaphore.acquire()
         finally:
             self.waiting -= 1
+        self.free -= 1
 
-    def release(self, limit: Limit) -> None:
-        self._semaphores[limit].release()
+    def release(self) -> None:
+        self.free += 1
+        self.ended += 1
+        self._semaphore.release()
+
+
+class LocalLimits:
+    def __init__(self) -> None:
+        self._limits: WeakKeyDictionary[Limit, LocalLimit] = WeakKeyDictionary()
+
+    @property
+    def waiting(self) -> int:
+        """The number of steps that wait for a permit."""
+        return sum(each.waiting for each in self._limits.values())
+
+    def of(self, limit: Limit) -> LocalLimit:
+        found = self._limits.get(limit)
+        if found is None:
+            found = self._limits[limit] = LocalLimit(limit.at_once or 1)
+        return found

@@ -42,6 +42,7 @@ class Command(BaseCommand):
             default=HANDLER_THREADS_MAX,
             help="most plain def handlers in memory (default: %(default)s)",
         )
+        parser.add_argument("--concurrency", type=int, help="most handlers and tasks that work at once in a process")
         parser.add_argument("--processes", type=int, help="number of worker processes (default: this one alone)")
         parser.add_argument("--memory-max", metavar="SIZE", help="replace a process that occupies more, as in 2GiB")
         parser.add_argument("--calls-max", type=int, help="replace a process that has completed this many calls")
@@ -70,6 +71,7 @@ class Command(BaseCommand):
                 version=os.environ.get("HOLDFAST_VERSION") or project_version(services),
                 interceptors=[DatabaseConnections(), *configured_interceptors()],
                 codec=configured_codec(),
+                concurrency=options["concurrency"],
                 step_threads=options["step_threads"],
                 handler_threads=options["handler_threads"],
                 shutdown_deadline=options["shutdown_deadline"],

@@ -398,6 +398,10 @@ class Session(Flow):
         """Record a tick of the owner's timer. Unlike a clock, ticks don't blame the peer for a stall of this end."""
         self._silent_seconds += seconds
 
+    def forget_silence(self) -> None:
+        """Stop excusing the peer's silence until it announces it again, because the fault may lie with the route."""
+        self._peer_silence_ms = 0
+
     @property
     def may_be_silent(self) -> bool:
         """Whether the peer has announced a silence, and has not exceeded it."""

@@ -25,7 +25,7 @@ from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Session, SessionStream
 
 ANSWER_SECONDS_MAX = 1.0
-"""How long a search waits for the answer of a process."""
+"""How long a search waits for the answer of a process if the journal shows no unfinished step."""
 SEARCH_SECONDS_MAX = 5.0
 """How long a search lasts at most, including the wait for processes that are still connecting."""
 POLL_SECONDS = 0.05
@@ -38,8 +38,8 @@ class _Search:
     address: str
     attempt: Attempt
     ends_at: float
-    waits_for_sessions: bool
-    """Whether processes that are still connecting are worth a delay."""
+    is_patient: bool | None = None
+    """Whether processes that are slow, or still connecting, are worth a delay. None until that matters."""
     asked: set[Session] = field(default_factory=set)
     unanswered: set[_Question] = field(default_factory=set)
     answers_due_at: float = 0.0
@@ -58,11 +58,11 @@ class StepSearches:
     def open(self, address: str, attempt: Attempt) -> None:
         """Do the same as `Sessions.open`, but prefer the process that has the invocation's steps."""
         connected, are_more_expected = self._sessions.connected(address)
-        waits = are_more_expected and self._has_unfinished_step(attempt)
-        if len(connected) < 2 and not waits and not any(each.peer_is_draining for each in connected):
+        has_choice = len(connected) > 1 or any(each.peer_is_draining for each in connected)
+        if not (has_choice or (are_more_expected and self._has_unfinished_step(attempt))):
             self._sessions.open(address, attempt)
             return
-        search = self._searches[attempt] = _Search(address, attempt, self._loop.time() + SEARCH_SECONDS_MAX, waits)
+        search = self._searches[attempt] = _Search(address, attempt, self._loop.time() + SEARCH_SECONDS_MAX)
         if self._timer is None:
             self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._advance(search)
@@ -85,6 +85,11 @@ class StepSearches:
         elif not search.unanswered:
             # The session may be failing, and it is still listed as connected while it notifies its streams.
             self._loop.call_soon(self._advance, search)
+
+    def _is_patient(self, search: _Search) -> bool:
+        if search.is_patient is None:
+            search.is_patient = self._has_unfinished_step(search.attempt)
+        return search.is_patient
 
     def _has_unfinished_step(self, attempt: Attempt) -> bool:
         journal = self._host.read_journal(attempt.invocation.id, attempt.known_entries) or b""
@@ -111,8 +116,9 @@ class StepSearches:
                 session.open(_Question(self, search))
         if any(question.stream.session.may_be_silent for question in search.unanswered):
             return  # A step keeps that process from answering, and it may be one of this invocation.
-        awaits_answers = bool(search.unanswered) and now < search.answers_due_at
-        if now >= search.ends_at or not (awaits_answers or (search.waits_for_sessions and are_more_expected)):
+        if search.unanswered and now < min(search.answers_due_at, search.ends_at):
+            return
+        if now >= search.ends_at or not ((search.unanswered or are_more_expected) and self._is_patient(search)):
             self._end(search, partial(self._sessions.open, search.address))
 
     def _end(self, search: _Search, open_stream: Callable[[Attempt], None] | None = None) -> None:

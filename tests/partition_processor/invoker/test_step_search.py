@@ -80,7 +80,7 @@ async def test_the_attempt_goes_to_the_process_with_the_steps_without_waiting_fo
 async def test_the_attempt_goes_to_any_process_if_none_can_take_its_steps_over(second, monkeypatch):
     monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0.1 if second == "is silent" else 1000)
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
-    search = Search(Process(), last := Process())
+    search = Search(Process(), last := Process(), journal=b"" if second == "is silent" else RUN)
     search.processes[0].answer(has_steps=False)
     if second == "is lost":
         last.node.fail(503, "lost")
@@ -128,6 +128,15 @@ async def test_the_search_waits_for_a_process_whose_step_keeps_it_from_answering
     holder.announce_silence(60_000)
     holder.exchange()
     search = Search(Process(), holder)
+    await asyncio.sleep(2 * step_search.POLL_SECONDS)
+    holder.answer(has_steps=True)
+    assert search.went_to == [holder.node]
+
+
+async def test_a_slow_process_gets_longer_to_answer_if_a_step_is_unfinished(monkeypatch):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0)
+    monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
+    search = Search(Process(), holder := Process())
     await asyncio.sleep(2 * step_search.POLL_SECONDS)
     holder.answer(has_steps=True)
     assert search.went_to == [holder.node]

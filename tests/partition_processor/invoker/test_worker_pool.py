@@ -117,3 +117,12 @@ async def test_a_worker_keeps_its_session_for_the_silence_that_it_has_announced(
         session._timer.cancel()
         session._tick()
     assert session.ended is not None
+
+
+async def test_a_worker_that_has_connected_again_is_not_waited_for_on_its_earlier_route(pool):
+    (earlier, app), (other, _) = connect(pool, "solver"), connect(pool, "other")
+    for session in (earlier, other):
+        app.announce_silence(100_000)
+        session.receive(app.take())
+    connect(pool, "solver")
+    assert (earlier.mux.may_be_silent, other.mux.may_be_silent) == (False, True)

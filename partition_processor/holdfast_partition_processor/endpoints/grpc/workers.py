@@ -231,6 +231,9 @@ class WorkerPool:
         route = f", relayed by {session.relay}" if session.relay else ""
         sdk = one_line(session.mux.peer_name, 80)
         logger.info("session with worker %s (%s) of version %s is up%s", session.name, sdk, self.version, route)
+        for earlier in self.sessions:
+            if earlier.name == session.name and earlier is not session:
+                earlier.mux.forget_silence()
         if not session.mux.peer_is_draining:
             self._accepting.append(session)
             self._cancel_arrival()

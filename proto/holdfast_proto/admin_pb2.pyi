@@ -1018,6 +1018,8 @@ class Invocation(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    CANCELLED_AT_MS_FIELD_NUMBER: _builtins.int
+    UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service: _builtins.str
     handler: _builtins.str
@@ -1052,6 +1054,10 @@ class Invocation(_message.Message):
     """The number of awakeables created before its last checkpoint."""
     checkpoints: _builtins.int
     """How often it has restarted with an empty journal."""
+    cancelled_at_ms: _builtins.int
+    """When its handler was last told of a cancellation; 0 if never. It may have gone on."""
+    unread_signals: _builtins.int
+    """Once it is completed: the named signals that it accepted, but did not read."""
     @_builtins.property
     def failure(self) -> _protocol_pb2.Failure: ...
     @_builtins.property
@@ -1092,10 +1098,12 @@ class Invocation(_message.Message):
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         awakeables: _builtins.int = ...,
         checkpoints: _builtins.int = ...,
+        cancelled_at_ms: _builtins.int = ...,
+        unread_signals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deployment_id", b"deployment_id", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "partition", b"partition", "random_seed", b"random_seed", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deployment_id", b"deployment_id", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "partition", b"partition", "random_seed", b"random_seed", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -1578,6 +1578,7 @@ class IssuedAt(_message.Message):
     STACKTRACE_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    READ_SIGNALS_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -1586,6 +1587,8 @@ class IssuedAt(_message.Message):
     """in the first command after the input: the version of the SDK's behaviour that replay needs"""
     step: _builtins.bytes
     """of a Run: what tells it from other steps with its name; a codec encodes it"""
+    read_signals: _builtins.int
+    """in an Output: how many of the journal's named signals the handler has read"""
     def __init__(
         self,
         *,
@@ -1593,12 +1596,15 @@ class IssuedAt(_message.Message):
         stacktrace: _builtins.str = ...,
         rules: _builtins.int = ...,
         step: _builtins.bytes = ...,
+        read_signals: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "read_signals", b"read_signals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__read_signals: _TypeAlias = _typing.Literal["read_signals"]  # noqa: Y015
+    _WhichOneofArgType__read_signals: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__read_signals) -> _WhichOneofReturnType__read_signals | None: ...
 
 Global___IssuedAt: _TypeAlias = IssuedAt  # noqa: Y015
 

@@ -72,6 +72,8 @@ ENDINGS_FORMAT = 4
 """Introduced deadlines, failure handlers and `Unwind`."""
 DETACHED_STEPS_FORMAT = 4
 """Introduced `Invocation.may_have_detached_steps`, and the withdrawal of one particular token of a step's start."""
+SIGNAL_RECORDS_FORMAT = 4
+"""From this format on, an invocation's row records its latest cancellation, and counts its named signals."""
 PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]

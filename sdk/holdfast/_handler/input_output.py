@@ -104,6 +104,9 @@ def _issue_failure(journal: Journal, terminal: TerminalError, raised: BaseExcept
 
 
 def _issue(journal: Journal, output: pb.OutputCommandMessage | bytes, place: bytes) -> None:
+    if journal.signals is not None or (journal.notifications and journal.unread_signals()):
+        read = 0 if journal.signals is None else journal.signals.count_read()
+        place += pb.IssuedAt(read_signals=read).SerializeToString()
     journal.enter()
     try:
         journal.command(_OUTPUT, output, place)

@@ -104,6 +104,7 @@ _CAUSE = _any_of(
     r"(?:this node knows no leader|the cluster is paused|it is scheduled to start|the limit |an operator pause).*",
     r"(?:its next attempt is about|its partition runs the|its object has a large|its handler runs|it sleeps).*",
     r"it waits for (?:completion|its awakeable|signal|the signal|the result of|the promise) .*",
+    r"it was cancelled, and its handler .*",
     r"inv_\w+ holds .*",
     rf"it waits for its call of {_TARGET}",
     r"it waits for another partition to answer ",

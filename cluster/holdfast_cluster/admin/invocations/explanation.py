@@ -79,6 +79,8 @@ def explain(
             causes=[_cause_message(cause) for cause in causes],
             more_causes=sum(1 for _ in all_causes),
         )
+        if found.cancelled_ms and found.status is not Status.COMPLETED:
+            explained.causes.insert(0, _cause_message(_cancellation_cause(found)))  # It is no reason to wait.
         if len(causes) == 1 and not explained.more_causes:
             only_cause[invocation_id] = causes[0].leads_to
         for cause in causes:
@@ -168,6 +170,19 @@ def causes_of(
                 yield from _running_causes(row, storage, None if attempt is None else attempt.awaited, limit)
         case Status.COMPLETED:
             return
+
+
+def _cancellation_cause(row: Invocation) -> Cause:
+    name = encode_invocation_id(row.id)
+    remedy = (
+        f"it may be undoing its work; `holdfast invocations cancel {name}` cancels it again, and `kill` ends it "
+        "without running its code"
+    )
+    if row.last_progress_ms > row.cancelled_ms or (
+        row.status is Status.SUSPENDED and row.status_ms >= row.cancelled_ms
+    ):
+        return Cause("it was cancelled, and its handler has gone on", row.cancelled_ms, remedy)
+    return Cause("it was cancelled, and its handler has not ended yet", row.cancelled_ms, remedy)
 
 
 def _lock_cause(row: Invocation, storage: TableReader) -> Cause:

@@ -112,6 +112,8 @@ def invocation_message(
         attributes={name: attribute_text(value) for name, value in row.attributes} if row.attributes else None,
         awakeables=row.awakeables,
         checkpoints=row.checkpoints,
+        cancelled_at_ms=row.cancelled_ms,
+        unread_signals=row.unread_signals,
     )
 
 

@@ -427,10 +427,22 @@ def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:
 
 
 def _info(item: object, now: int) -> str:
-    """Return the most useful detail about an invocation in its current status."""
+    """Return the most useful details about an invocation."""
     from holdfast_proto import admin_pb2
 
     assert isinstance(item, admin_pb2.Invocation)
+    note = ""
+    if item.cancelled_at_ms and item.status != admin_pb2.COMPLETED:
+        note = f"goes on {format_span(max(0, now - item.cancelled_at_ms))} after it was cancelled"
+    elif item.cancelled_at_ms and not item.failed:
+        note = "succeeded after it was cancelled"
+    unread = f"unread signals: {item.unread_signals:,}" if item.unread_signals else ""
+    return "; ".join(filter(None, (note, unread, _status_info(item, now))))
+
+
+def _status_info(item: Any, now: int) -> str:
+    from holdfast_proto import admin_pb2
+
     if item.status == admin_pb2.COMPLETED:
         took = f"took {format_span(item.completed_at_ms - item.created_at_ms)}"
         return f"{took}, failed with {item.failure.code}: {item.failure.message}" if item.failed else took

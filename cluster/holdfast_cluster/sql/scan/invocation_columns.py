@@ -192,6 +192,8 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "completion_result": lambda _, row: completion_result(row),
     "completion_failure": failure_text,
     "attempt": lambda _, row: row.attempt,
+    "cancelled_at": lambda _, row: time_text(row.cancelled_ms),
+    "unread_signals": lambda _, row: row.unread_signals,
     "waiting_for": lambda part, row: json_text(describe_wait(row, part.view)),
     "attributes": lambda _, row: json_text(dict(row.attributes)) if row.attributes else None,
 }

@@ -165,6 +165,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					? [" by the schedule ", link(`schedules/${url(row.invoked_by_id)}`, {}, row.invoked_by_id)]
 					: ` by ${{ ingress: "a client", service: "a handler" }[row.invoked_by] ?? "an operator"}`
 			],
+			row.cancelled_at && ["Cancelled", ago(row.cancelled_at), " ago", row.completion_failure ? "" : ", but its handler went on"],
+			row.unread_signals > 0 && ["Unread signals", h("span.bad", number(row.unread_signals))],
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],

@@ -286,6 +286,7 @@ export default function invocations({ draw, load, go }) {
 			h("td.c-n.c-tries", row.attempt > 1 ? String(row.attempt) : ""),
 			h(
 				"td.c-info",
+				row.cancelled_at && !row.completed_at && h("span.bad", "goes on ", ago(row.cancelled_at), " after it was cancelled; "),
 				name === "backing-off" && row.next_retry_at && quiet("next ", until(row.next_retry_at), " after "),
 				failure && name !== "suspended" && name !== "running"
 					? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure)

@@ -67,6 +67,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
         commands=1,
         failed_steps=(),
         list_bytes=0,
+        signals=0,
     )
     update.length, update.journal_bytes, update.commands = 1, len(raw), 1
     update.completed_max = update.output_index = 0
@@ -76,6 +77,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     update.unsent, update.unsent_keys = [], []
     for signal in signals:
         update.notify(context, key_of(signal), MessageType.SIGNAL, signal.SerializeToString())
+        if signal.HasField("signal_name"):
+            update.count_signal(context)
     reset = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, "last_progress_ms": context.now_ms}
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, **reset)

@@ -372,6 +372,8 @@ def finish(
     ``by_end`` is true if the result comes from the handler's own End frame.
     """
     row = update.row
+    if row.signals and not row.has_started:
+        update.row = row = replace(row, unread_signals=row.signals)
     if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.
         failure = row.stop.cause
     if row.flow is not None:

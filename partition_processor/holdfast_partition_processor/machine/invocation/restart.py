@@ -173,6 +173,8 @@ def _copy_entries(
         if is_notification(code):
             notification = pb.Notification.FromString(body)
             new.notify(context, key_of(notification), code, body)
+            if notification.HasField("signal_name"):
+                new.count_signal(context)
             open_commands.pop(notification.completion_id, None)
             continue
         new.append_command(context, code, body)

@@ -20,6 +20,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
@@ -75,6 +76,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     if command.sent_id:
         context.storage.put(t.COMPLETED_COMMANDS, sub, sent, update.length)
     update.notify(context, named_signal_key(name), MessageType.SIGNAL, command.notification)
+    update.count_signal(context)
     lifecycle.save_and_wake(context, update)
 
 
@@ -96,6 +98,8 @@ def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.N
     """Append a cancel signal to the journal of an invocation that has started, and wake the handler to see it."""
     if update.row.status is Status.INVOKED and update.row.pause_requested:
         context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))
+    if context.format >= SIGNAL_RECORDS_FORMAT:
+        update.row = replace(update.row, cancelled_ms=context.now_ms)
     update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, signal.SerializeToString())
     if update.row.status in (Status.BACKING_OFF, Status.PAUSED):
         lifecycle.retry_now(context, update)

@@ -28,6 +28,7 @@ from holdfast_partition_processor.model.action import ForwardNotifications, Stal
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.flow import StepPermit
 from holdfast_partition_processor.model.invocation import STALLED, TRANSITIONS, Invocation, Status
+from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT
 from holdfast_partition_processor.model.stream import StreamState
 from holdfast_partition_processor.model.tables import Event
 from holdfast_proto import protocol_pb2 as pb
@@ -129,6 +130,11 @@ class InvocationUpdate(msgspec.Struct, eq=False, gc=False):
         if len(key) == COMPLETION_KEY_BYTES:
             self.completed_max = max(self.completed_max, int.from_bytes(key, "big"))
         self._append_notification(context, key, pack_header(code, 0, len(body)) + body)
+
+    def count_signal(self, context: ApplyContext) -> None:
+        """Count a named signal that was appended to the journal."""
+        if context.format >= SIGNAL_RECORDS_FORMAT:
+            self.row = replace(self.row, signals=self.row.signals + 1)
 
     def _append_notification(self, context: ApplyContext, key: bytes, raw: bytes) -> None:
         if not self.unsent:

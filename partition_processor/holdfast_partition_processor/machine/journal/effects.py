@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
@@ -174,10 +175,27 @@ def _end(context: ApplyContext, update: InvocationUpdate) -> None:
         stored = context.storage.get(t.JOURNAL, update.sub, update.output_index.to_bytes(4, "big"))
         assert stored is not None, "a journal has no gaps"
         message = pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:])
+    if update.row.signals:
+        _count_unread_signals(context, update)
     if message.WhichOneof("result") == "failure":
         lifecycle.finish(context, update, None, failure_of(message.failure), by_end=True)
     else:
         lifecycle.finish(context, update, message.value.content, None, by_end=True)
+
+
+def _count_unread_signals(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Compare the signals in the journal with those that the Output says were read. Only Holdfast's SDK says that.
+
+    The SDK can't count the unread ones itself, since more may arrive while its Output is on the way.
+    """
+    stored = context.storage.get(t.JOURNAL, update.sub, update.output_index.to_bytes(4, "big"))
+    assert stored is not None, "a journal has no gaps"
+    try:
+        extra = pb.IssuedAt.FromString(stored.raw[HEADER_BYTES:])
+    except DecodeError:
+        return  # Another SDK uses these field numbers for something else.
+    if extra.HasField("read_signals"):
+        update.row = replace(update.row, unread_signals=max(update.row.signals - extra.read_signals, 0))
 
 
 def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> None:

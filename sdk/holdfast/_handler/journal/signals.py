@@ -182,6 +182,9 @@ class Signals:
                     if position not in read:
                         checkpoint.unread_signals.add(name=name, position=position)
 
+    def count_read(self) -> int:
+        return sum(len(named.read_positions()) for named in self._named.values())
+
     def unread(self) -> Counter[str]:
         """Count, by name, the delivered signals that the handler has not read."""
         return Counter({name: named.count_unread() for name, named in self._named.items()})

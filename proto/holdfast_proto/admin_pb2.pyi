@@ -1020,6 +1020,9 @@ class Invocation(_message.Message):
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     CANCELLED_AT_MS_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_FIELD_NUMBER: _builtins.int
+    ON_FAILURE_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service: _builtins.str
     handler: _builtins.str
@@ -1058,6 +1061,12 @@ class Invocation(_message.Message):
     """When its handler was last told of a cancellation; 0 if never. It may have gone on."""
     unread_signals: _builtins.int
     """Once it is completed: the named signals that it accepted, but did not read."""
+    deadline_at_ms: _builtins.int
+    """0 if it has no deadline."""
+    on_failure: _builtins.str
+    """The handler that is called if it fails, as "service/handler"."""
+    on_failure_id: _builtins.str
+    """The id of that call, once it has failed."""
     @_builtins.property
     def failure(self) -> _protocol_pb2.Failure: ...
     @_builtins.property
@@ -1100,10 +1109,13 @@ class Invocation(_message.Message):
         checkpoints: _builtins.int = ...,
         cancelled_at_ms: _builtins.int = ...,
         unread_signals: _builtins.int = ...,
+        deadline_at_ms: _builtins.int = ...,
+        on_failure: _builtins.str = ...,
+        on_failure_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deployment_id", b"deployment_id", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "partition", b"partition", "random_seed", b"random_seed", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -1288,6 +1300,7 @@ class JournalEntry(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    STACKTRACE_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     TYPE_FIELD_NUMBER: _builtins.int
     TYPE_NAME_FIELD_NUMBER: _builtins.int
@@ -1303,6 +1316,8 @@ class JournalEntry(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     PROGRESS_AT_MS_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    stacktrace: _builtins.str
+    """For the result of a step that gave up: the traceback of its last exception."""
     index: _builtins.int
     type: _builtins.int
     """The message code."""
@@ -1335,6 +1350,7 @@ class JournalEntry(_message.Message):
     def __init__(
         self,
         *,
+        stacktrace: _builtins.str = ...,
         index: _builtins.int = ...,
         type: _builtins.int = ...,
         type_name: _builtins.str = ...,
@@ -1353,7 +1369,7 @@ class JournalEntry(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "failed", b"failed", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "failed", b"failed", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "stacktrace", b"stacktrace", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

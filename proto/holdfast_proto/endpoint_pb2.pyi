@@ -685,9 +685,10 @@ class Open(_message.Message):
     STEP_REPORTS_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
     STEP_PROGRESS_FIELD_NUMBER: _builtins.int
-    STEP_ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
     CULPRITS_FIELD_NUMBER: _builtins.int
+    MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    ON_MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
     REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     INVITED_FIELD_NUMBER: _builtins.int
@@ -719,7 +720,7 @@ class Open(_message.Message):
     REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
     From 4 on: the commands for lists; and if step_reports is set, StepStart, StepProgress, StepSettlement, and a
     step's weight and details.
-    From 5 on: HandBack.
+    From 5 on: HandBack, and the header x-holdfast-deadline of calls.
     """
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""
@@ -729,10 +730,13 @@ class Open(_message.Message):
     """the number of awakeables created before the last checkpoint; numbering continues there"""
     step_reports: _builtins.bool
     """the node accepts StepReport; false until all nodes can store it"""
-    step_attempts_max: _builtins.int
-    """Set if the handler's policy is FAIL: a step without limits of its own gives up after this many executions."""
     crashes: _builtins.int
     """If not 0, the invocation is a suspect: this many of its attempts were lost while it may have run. See Running."""
+    max_attempts: _builtins.int
+    """The handler's retry policy, unless it pauses. Under FAIL, a step without limits of its own must propose its failure
+    after this many executions.
+    """
+    on_max_attempts: Global___OnMaxAttempts.ValueType
     request_response: _builtins.bool
     """no frame can reach the endpoint after this request"""
     predecessor: _builtins.int
@@ -788,9 +792,10 @@ class Open(_message.Message):
         step_reports: _builtins.bool = ...,
         failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
         step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
-        step_attempts_max: _builtins.int = ...,
         crashes: _builtins.int = ...,
         culprits: _abc.Iterable[_builtins.int] | None = ...,
+        max_attempts: _builtins.int = ...,
+        on_max_attempts: Global___OnMaxAttempts.ValueType = ...,
         request_response: _builtins.bool = ...,
         predecessor: _builtins.int = ...,
         invited: _builtins.bool = ...,
@@ -798,7 +803,7 @@ class Open(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "node_time_ms", b"node_time_ms", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_attempts_max", b"step_attempts_max", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

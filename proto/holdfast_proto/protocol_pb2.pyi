@@ -1551,16 +1551,20 @@ class StepDetails(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DETAILS_FIELD_NUMBER: _builtins.int
+    STACKTRACE_FIELD_NUMBER: _builtins.int
+    stacktrace: _builtins.str
+    """of the exception with which the step gave up"""
     @_builtins.property
     def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
     def __init__(
         self,
         *,
         details: _abc.Iterable[Global___Attribute] | None = ...,
+        stacktrace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details", "stacktrace", b"stacktrace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.invocation import current
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
@@ -73,6 +74,9 @@ class Saga:
         self._registered.append((name, partial(start, action, *args, **kwargs)))
 
     def _enter(self) -> None:
+        invocation = current()[0]
+        if invocation is not None and invocation.active_attempt is not None:
+            invocation.active_attempt.check_saga_policy()
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
         self._block = SagaBlock(SAGA_BLOCK.get())

@@ -198,6 +198,10 @@ class StepOptions(TypedDict, total=False):
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
     discarded.
     """
+    heartbeat_timeout: Duration | None
+    """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
+    `holdfast.record_progress` or `holdfast.emit`. It finds a step that hangs, however long its work may take.
+    """
     limit: Limit | str | None
     """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
@@ -248,6 +252,9 @@ class CalledWith(TypedDict, total=False):
     """Calls with the same key run the handler once and share its result."""
     headers: Mapping[str, str]
     """Headers for the called handler, which reads them as ``ctx.headers``."""
+    deadline: When
+    """Cancel the called handler if it has not ended after this long, or by this datetime. The call raises TerminalError
+    (408) once that handler has undone its work."""
 
 
 class SentWith(CalledWith, total=False):
@@ -436,6 +443,7 @@ class Context(ABC):
         idempotency_key: str | None = None,
         headers: Mapping[str, str] | None = None,
         cancel_abandoned: bool | None = None,
+        deadline: When | None = None,
     ) -> CallOptions:
         """Return an object whose ``call`` and ``send`` apply the given options::
 

@@ -85,7 +85,7 @@ class FrameRefused(Exception):
 
 
 def from_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
-    """Describe an Error frame. A failure that becomes the invocation's result carries no stack trace to its callers.
+    """Describe an Error frame.
 
     Restate's SDKs, which are served ``over_http``, have no KEEP_TRYING. They name the next delay exactly when they
     apply a retry policy themselves, so such an error does not count against the invocation's policy.
@@ -97,7 +97,7 @@ def from_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
         then = GiveUp()
     message = error.message or "the handler failed without a message"
     stacktrace = error.stacktrace[-STACKTRACE_CHARACTERS_MAX:]
-    metadata = (("stacktrace", stacktrace),) if stacktrace and not isinstance(then, GiveUp) else ()
+    metadata = (("stacktrace", stacktrace),) if stacktrace else ()
     index = error.related_command_index if error.HasField("related_command_index") else -1
     kind = error.related_command_type if error.HasField("related_command_type") else -1
     delay_ms = error.next_retry_delay if error.HasField("next_retry_delay") else None
@@ -173,6 +173,7 @@ def command(
         decided = Unwind()
     metadata = failed.failure.metadata
     if isinstance(decided, GiveUp):
+        decided = GiveUp(dict(metadata).get("stacktrace", ""))
         metadata = tuple((name, text) for name, text in metadata if name != "stacktrace")
     elif isinstance(decided, Retry) and (failed.declined or failed.delay_ms):
         metadata = (*metadata, (FIXED_DELAY, str(decided.at_ms - now_ms)))

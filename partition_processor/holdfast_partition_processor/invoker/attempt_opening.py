@@ -150,8 +150,9 @@ class Opener:
             journal = self.list_items.insert(row.target, journal)
         opening = _open_message(row, text_id, key, state, now_ms)
         opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
-        if attempt.resolved is not None and attempt.resolved.settings.retry_on_max_attempts == "fail":
-            opening.step_attempts_max = attempt.resolved.settings.retry_max_attempts
+        if attempt.resolved is not None and (settings := attempt.resolved.settings).retry_on_max_attempts != "pause":
+            opening.max_attempts = settings.retry_max_attempts
+            opening.on_max_attempts = ep.FAIL if settings.retry_on_max_attempts == "fail" else ep.KILL
         if row.has_step_records:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
         if stream.defers_input:

@@ -13,7 +13,6 @@ STATE_KEY_BYTES_MAX = 1_024
 """Maximum length of a state key. All keys of an object are sent at the start of each attempt."""
 PROMISE_NAME_BYTES_MAX = 1_024
 SIGNAL_NAME_BYTES_MAX = 1_024
-STEP_DETAILS_BYTES_MAX = 16 * 1024
 STEP_PROGRESS_BYTES_MAX = 512 * 1024
 """Twice what our SDK allows, which leaves room for a codec."""
 

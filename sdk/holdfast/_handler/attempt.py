@@ -52,7 +52,7 @@ from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import ALLOWS_CHANGES
 from holdfast.codec import CodecFailed
-from holdfast.errors import RetryableError
+from holdfast.errors import JournalMismatch, RetryableError
 from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import limit_metadata
 from holdfast_proto import endpoint_pb2 as ep
@@ -849,9 +849,36 @@ class Attempt:
         message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause")
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
-        self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
-        self._environment.on_failure(invocation, error, step)
+        if step is not None and self._uses_up_attempts(step, ep.KILL):
+            self.report_giving_up(step, error)
+        else:
+            self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
+        is_raised_later = self._opening is not None and self._opening.on_max_attempts == ep.FAIL
+        if isinstance(error, JournalMismatch) or not is_raised_later:
+            self._environment.on_failure(invocation, error, step)
         return message
+
+    def report_giving_up(self, step: Step, error: BaseException) -> None:
+        invocation = self._invocation
+        logger.error(
+            "step %s of %s (%s) failed and gives up", step.name, invocation.path, invocation.id, exc_info=error
+        )
+
+    def check_saga_policy(self) -> None:
+        opening, definition = self._opening, self._definition
+        reported = ep.ON_MAX_ATTEMPTS_UNSPECIFIED if opening is None else opening.on_max_attempts
+        if reported == ep.KILL or (not reported and definition.on_max_attempts == "kill"):  # Older nodes report none.
+            self._environment.failures.warn_of_killed_saga(definition.path)
+
+    def is_last_execution(self, step: Step) -> bool:
+        return self._uses_up_attempts(step, ep.FAIL)
+
+    def _uses_up_attempts(self, step: Step, policy: int) -> bool:
+        """Return whether the handler has this ``on_max_attempts``, and the step's failures have reached its limit."""
+        opening = self._opening
+        if opening is None or opening.on_max_attempts != policy or (step.retry is not None and step.retry.ends):
+            return False
+        return step.failures >= opening.max_attempts
 
     def _fail_unexpectedly(self, error: Exception) -> None:
         """Report an unexpected exception to the node, which would otherwise wait for this attempt in vain."""

@@ -45,6 +45,10 @@ class ActiveAttempt(Protocol):
         """Return the sender of its steps' progress, or None if it has ended. Raises RetryableError."""
         ...
 
+    def check_saga_policy(self) -> None:
+        """Warn if the handler, which enters a saga, would be killed after its last attempt."""
+        ...
+
     def check_features(self, what: str, level: int = 1) -> None:
         """Raise RetryableError if some nodes are too old to do ``what``."""
         ...

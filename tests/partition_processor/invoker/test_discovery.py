@@ -130,7 +130,7 @@ INVALID: list[tuple[str, Change, str]] = [
         set_to("services.0.handlers.0.options.retry_max_interval_ms", 0),
         "retry_max_interval_ms of handler",
     ),
-    ("on max", set_to("services.0.options.retry_on_max_attempts", 5), "(KILL), got 5"),
+    ("on max", set_to("services.0.options.retry_on_max_attempts", 5), "(KILL) or 3 (FAIL), got 5"),
     (
         "documents",
         set_to("services.0.documentation", "x" * 70_000),

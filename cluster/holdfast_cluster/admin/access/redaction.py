@@ -44,7 +44,8 @@ _VISIBLE: Mapping[str, str] = {
     "HandlerSettings": "handler",
     # invocations
     "ListInvocationsResponse": "next_page_token",
-    "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes",
+    "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
+    " on_failure on_failure_id",
     "InvocationDetail": "",
     "JournalEntry": "type_name name issued_at details",
     "LogLine": "level",
@@ -111,10 +112,12 @@ _CAUSE = _any_of(
     rf"(?:it is paused, because )?(?:attempt \d+ {_FAILED}|its last attempt failed)",
     r"there is no session with \S+ \(\S+\) yet, or the session is full",
     r"its steps can't start: ",
+    r"its deadline is at .*",
+    r"it was stopped, and its handler has not ended yet: ",
     rf"its step {_QUOTED} (?:has no outcome yet|is retried after \d+ failures?(?:; it last {_FAILED})?)",
 )
 _RESULT = _any_of(
-    r"cancelled by an operator or a caller$", rf"(?:awakeable \d+ completed: |signal \d+: )?(?:{_FAILED})?"
+    r"cancelled by an operator or a caller$", rf"(?:awakeable \d+ completed: |cancelled: |signal \d+: )?(?:{_FAILED})?"
 )
 _WHOLE = _any_of(".*")
 _DETAILS: Mapping[int, re.Pattern[str]] = {

@@ -76,7 +76,7 @@ def explain(
         causes = list(islice(all_causes, CAUSES_MAX))
         explained = explanation.invocations.add(
             invocation=invocation_message(found, number, [], attempt),
-            causes=[_cause_message(cause) for cause in causes],
+            causes=[_cause_message(cause) for cause in (*causes, *_ending_causes(found))],
             more_causes=sum(1 for _ in all_causes),
         )
         if found.cancelled_ms and found.status is not Status.COMPLETED:
@@ -106,6 +106,19 @@ def _causes(
         if row.status is Status.INVOKED and attempt is None:
             return
     yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
+
+
+def _ending_causes(row: Invocation) -> Iterator[Cause]:
+    """Yield what will end the invocation, whatever it waits for."""
+    if row.status is Status.COMPLETED:
+        return
+    if row.stop is not None:
+        cause = shortened(row.stop.cause.message)
+        remedy = "it fails when it has undone its work; `kill` ends it without that"
+        yield Cause(f"it was stopped, and its handler has not ended yet: {cause}", row.status_ms, remedy)
+    elif row.deadline_at_ms:
+        remedy = "it is cancelled then, and fails with code 408"
+        yield Cause(f"its deadline is at {format_time(row.deadline_at_ms)}", row.created_ms, remedy)
 
 
 def _cause_message(cause: Cause) -> pb.Cause:

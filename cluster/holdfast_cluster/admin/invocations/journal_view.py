@@ -65,6 +65,7 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
     body = raw[HEADER_BYTES:]
     shown = describe(code, body)
     waits = is_command(code) and shown.completion_id != 0
+    step = step_details(code, body)
     return admin_pb2.JournalEntry(
         index=index,
         type=code,
@@ -77,16 +78,17 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
         appended_at_ms=appended_ms,
         issued_at=_issued_at(body) if is_command(code) else "",
         failed=shown.failed,
-        details=_step_details(body) if code == M.RUN_COMPLETION else None,
+        details={each.name: attribute_text(getattr(each, each.WhichOneof("value") or "text")) for each in step.details},
+        stacktrace=step.stacktrace,
     )
 
 
-def _step_details(body: bytes) -> dict[str, str]:
+def step_details(code: int, body: bytes) -> pb.StepDetails:
+    """Return what a step has stored beside its result; nothing for any other journal entry."""
     try:
-        details = pb.StepDetails.FromString(pb.Notification.FromString(body).details).details
+        return pb.StepDetails.FromString(pb.Notification.FromString(body).details if code == M.RUN_COMPLETION else b"")
     except DecodeError:
-        return {}
-    return {each.name: attribute_text(getattr(each, each.WhichOneof("value") or "text")) for each in details}
+        return pb.StepDetails()
 
 
 def step_progress(row: Invocation, storage: TableReader, step: int) -> tuple[str, int] | None:
@@ -136,6 +138,8 @@ def format_signal(invocation_id: bytes, index: int) -> str:
 def _notification(code: int, message: pb.Notification) -> FrameSummary:
     outcome = _result(message)
     match message.WhichOneof("id"):
+        case "signal_id" if message.signal_id == SIGNAL_CANCEL and message.HasField("failure"):
+            return FrameSummary("", f"cancelled: {outcome}")
         case "signal_id" if message.signal_id == SIGNAL_CANCEL:
             return FrameSummary("", "cancelled by an operator or a caller")
         case "signal_id" if message.signal_id >= SIGNAL_FIRST_AWAKEABLE:

@@ -19,12 +19,14 @@ from holdfast_cluster.admin.invocations.journal_view import (
     OpenCommand,
     format_signal,
     open_commands,
+    step_details,
     step_progress,
     type_name,
 )
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
 from holdfast_partition_processor.machine.invocation.queries import events_of
 from holdfast_partition_processor.machine.journal.notification import failure_message
 from holdfast_partition_processor.model import tables as t
@@ -34,7 +36,14 @@ from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER_BYTES, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+from holdfast_proto.framing import (
+    FRAME_BYTES_MAX,
+    HEADER,
+    HEADER_BYTES,
+    SIGNAL_CANCEL,
+    SIGNAL_FIRST_AWAKEABLE,
+    MessageType,
+)
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id, seed_of
 from holdfast_proto.text import attribute_text
 
@@ -84,6 +93,7 @@ def invocation_message(
     row: Invocation, partition: int, waiting_for: list[str], attempt: Attempt | None = None
 ) -> admin_pb2.Invocation:
     last = row.last_failure if row.status is not Status.COMPLETED else None
+    on_failure = None if row.flow is None else row.flow.on_failure
     return admin_pb2.Invocation(
         id=encode_invocation_id(row.id),
         service=row.target.service,
@@ -114,6 +124,9 @@ def invocation_message(
         checkpoints=row.checkpoints,
         cancelled_at_ms=row.cancelled_ms,
         unread_signals=row.unread_signals,
+        deadline_at_ms=t.clamp_time(row.deadline_at_ms),
+        on_failure="" if on_failure is None else f"{on_failure.service}/{on_failure.handler}",
+        on_failure_id=encode_invocation_id(callee_id(row, on_failure)) if on_failure and row.failure else "",
     )
 
 
@@ -188,6 +201,8 @@ ENTRY_BYTES_MAX = 64 * 1024
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024
 """Limit on the bodies in one response; gRPC clients accept 4 MiB by default."""
 OUTPUT_BYTES_MAX = 1024 * 1024
+FAILED_STEP_ENTRIES_MAX = 200
+"""How far from the end of a journal the step that failed its invocation is looked for."""
 
 
 def invocation_detail(
@@ -235,12 +250,29 @@ def _awaited(row: Invocation, reported: pb.Future | None) -> Iterator[admin_pb2.
 
 def _stacktrace(storage: TableReader, row: Invocation) -> str:
     """Return the traceback of the final failure or of the last attempt. Callers don't receive it."""
+    last = None if row.last_failure is None else row.last_failure.failure
+    of_attempt = "" if last is None else dict(last.metadata).get("stacktrace", "")
     if row.status is not Status.COMPLETED:
-        return "" if row.last_failure is None else dict(row.last_failure.failure.metadata).get("stacktrace", "")
-    output = storage.get(t.JOURNAL, t.sortable_id(row.id), row.output_index.to_bytes(4, "big"))
-    if row.failure is None or not row.output_index or output is None:
+        return of_attempt
+    if row.failure is None:
         return ""
-    return pb.IssuedAt.FromString(output.raw[HEADER_BYTES:]).stacktrace
+    if of_step := _step_stacktrace(storage, row, row.failure.message):
+        return of_step
+    if last is not None and of_attempt and last.message in row.failure.message:
+        return of_attempt  # Its attempts were used up.
+    output = storage.get(t.JOURNAL, t.sortable_id(row.id), row.output_index.to_bytes(4, "big"))
+    return pb.IssuedAt.FromString(output.raw[HEADER_BYTES:]).stacktrace if row.output_index and output else ""
+
+
+def _step_stacktrace(storage: TableReader, row: Invocation, message: str) -> str:
+    """Return the traceback of the step that gave up with the failure that ended the invocation, if one did."""
+    start = max(0, row.journal_length - FAILED_STEP_ENTRIES_MAX)
+    for _, frame in storage.scan(t.JOURNAL, t.sortable_id(row.id), start.to_bytes(4, "big")):
+        body = frame.raw[HEADER_BYTES:]
+        stacktrace = step_details(HEADER.unpack_from(frame.raw)[0], body).stacktrace
+        if stacktrace and pb.Notification.FromString(body).failure.message in message:
+            return stacktrace
+    return ""
 
 
 def log_lines(storage: TableReader, invocation_id: bytes) -> Iterator[admin_pb2.LogLine]:

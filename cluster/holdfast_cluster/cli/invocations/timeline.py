@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 RESULT_CHARACTERS_MAX = 500
 DETAIL_CHARACTERS_MAX = 200
+STEP_TRACEBACKS_MAX = 3
+"""Only the last steps that gave up are shown with their tracebacks; --json has all."""
 
 
 def read_detail(
@@ -56,6 +58,8 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),
             ("scheduled for", local_time(item.scheduled_for_ms) if item.scheduled_for_ms else ""),
             ("cancelled", local_time(item.cancelled_at_ms) if item.cancelled_at_ms else ""),
+            ("deadline", local_time(item.deadline_at_ms) if item.deadline_at_ms else ""),
+            ("on failure", ", called as ".join(filter(None, (item.on_failure, item.on_failure_id)))),
             ("completed", _completed(item)),
             ("unread signals", f"{item.unread_signals:,}" if item.unread_signals else ""),
             ("attempt", str(item.attempt) if item.attempt else ""),
@@ -73,6 +77,9 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
         _rows(detail),
         empty="the journal was deleted: its retention ended, or it was purged",
     )
+    gave_up = [entry for entry in detail.journal if entry.stacktrace not in ("", detail.stacktrace)]
+    for entry in gave_up[-STEP_TRACEBACKS_MAX:]:
+        click.echo(marked_lines(f"\nthe step of entry {entry.index} gave up:\n{entry.stacktrace.rstrip()}"))
 
 
 def show_logs(detail: admin_pb2.InvocationDetail) -> None:

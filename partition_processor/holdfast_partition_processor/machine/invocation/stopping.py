@@ -29,6 +29,9 @@ from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY
 from holdfast_proto.framing import SIGNAL_CANCEL
 from holdfast_proto.quantity import format_duration
 
+FRUITLESS_ATTEMPTS_MAX = 10
+"""Most attempts of a stopped invocation that fail in its app without storing a command, whatever its retry policy."""
+
 
 def deadline_failure(row: Invocation) -> Failure:
     """Return the failure of an invocation whose deadline has passed."""
@@ -67,9 +70,15 @@ def is_hopeless(update: InvocationUpdate, failed: AttemptFailed) -> bool:
         return True  # It has done nothing, so it need not wait for its app.
     if row.attempt == stop.attempt:
         return False  # This attempt may not have seen the cancellation, so another one follows at once.
-    if isinstance(failed.then, Pause):
-        return update.commands == stop.commands
-    return not isinstance(failed.then, Retry)
+    has_begun_to_undo = update.commands != stop.commands
+    match failed.then:
+        case Retry():
+            failures = update.retry_count - update.unreached - update.failed_in_steps + 1
+            return failed.reached and not has_begun_to_undo and failures >= FRUITLESS_ATTEMPTS_MAX
+        case Pause():
+            return not has_begun_to_undo
+        case _:
+            return True
 
 
 def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) -> None:

@@ -42,7 +42,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import FRAME_FORMATS
+from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FORMATS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
@@ -240,7 +240,9 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
             lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():
             lifecycle.pause(context, update, last)
-        case c.GiveUp() if update.row.stop is None:
+        case c.GiveUp(stacktrace=stacktrace) if update.row.stop is None:
+            if stacktrace and context.format >= ENDINGS_FORMAT:
+                last = replace(last, failure=replace(last.failure, metadata=(("stacktrace", stacktrace),)))
             update.row = replace(update.row, last_failure=last)
             lifecycle.finish(context, update, None, command.failure)
         case c.Unwind() | c.GiveUp():

@@ -9,9 +9,9 @@ from __future__ import annotations
 import msgspec
 
 from holdfast_partition_processor.machine.journal.notification import value_completion_prefix
-from holdfast_partition_processor.model.frame_body import STEP_DETAILS_BYTES_MAX, InvalidFrame, check_length, decode
+from holdfast_partition_processor.model.frame_body import InvalidFrame, check_length, decode
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, pack_header
+from holdfast_proto.framing import STEP_DETAILS_BYTES_MAX, MessageType, pack_header
 
 _NAME = "ProposeRunCompletion"
 _RUN_COMPLETION = int(MessageType.RUN_COMPLETION)

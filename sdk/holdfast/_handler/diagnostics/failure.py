@@ -174,8 +174,15 @@ def error_message(
 
 def raised_at(error: BaseException) -> bytes:
     """Encode the location and traceback that are appended to a failed Output, for inspection of the journal."""
-    trace = utf8_safe(format_traceback(error)[-FINAL_STACKTRACE_CHARACTERS_MAX:])
-    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=trace).SerializeToString()
+    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=final_traceback(error)).SerializeToString()
+
+
+def final_traceback(error: BaseException) -> str:
+    """Return the end of a traceback, for the journal. A long message is cut, so that it leaves room for the stack."""
+    trace, text = format_traceback(error), text_of(error)
+    if len(text) > SHOWN_CHARACTERS_MAX:
+        trace = trace.replace(text, f"{text[:SHOWN_CHARACTERS_MAX]}...")
+    return utf8_safe(trace[-FINAL_STACKTRACE_CHARACTERS_MAX:])
 
 
 def format_traceback(error: BaseException) -> str:
@@ -221,6 +228,16 @@ class FailureLog:
 
     def __init__(self) -> None:
         self._logged_at: dict[tuple[str, type[BaseException], object], float] = {}  # by handler, error type and line
+        self._killed_sagas: set[str] = set()  # the handlers that were warned of
+
+    def warn_of_killed_saga(self, handler: str) -> None:
+        if handler not in self._killed_sagas:
+            self._killed_sagas.add(handler)
+            logger.warning(
+                '%s has a saga, but on_max_attempts="kill" ends it after its last attempt without undoing anything: '
+                'use on_max_attempts="fail"',
+                handler,
+            )
 
     def report(self, where: str, what: str, error: BaseException, next_action: str) -> None:
         """Log a failure. ``where`` names the handler or step and groups repetitions; ``what`` names the invocation."""

@@ -14,7 +14,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Protocol
 
-from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
+from holdfast._handler.diagnostics.failure import final_traceback, is_programming_error, with_advice
 from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps import at_most_once
@@ -44,7 +44,14 @@ from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, REQUESTED_ACK, MessageType, encode_frame
+from holdfast_proto.framing import (
+    HEADER,
+    HEADER_BYTES,
+    REQUESTED_ACK,
+    STEP_DETAILS_BYTES_MAX,
+    MessageType,
+    encode_frame,
+)
 
 
 class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
@@ -85,6 +92,14 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         """Log a failure, and return its message for the node."""
+        ...
+
+    def report_giving_up(self, step: Step, error: BaseException) -> None:
+        """Log the exception after which a step is not retried any more."""
+        ...
+
+    def is_last_execution(self, step: Step) -> bool:
+        """Return whether the step's failures use up the attempts of a handler whose policy is "fail"."""
         ...
 
     def send_report(self, report: ep.StepReport) -> None: ...
@@ -519,12 +534,14 @@ class AttemptSteps:
             )
             self._owner.send_frames([encode_frame(MessageType.STEP_SETTLEMENT, message.SerializeToString())])
 
-    def _with_details(self, step: Step, proposal: bytes) -> bytes:
+    def _with_details(self, step: Step, proposal: bytes, stacktrace: str = "") -> bytes:
         """Add the step's details to its proposal, if the node can store them and they fit beside the result."""
         notes = _notes(step)
-        if notes is None or not notes.details or not self._owner.has_step_extensions:
+        message = pb.StepDetails(details=() if notes is None else notes.details.values(), stacktrace=stacktrace)
+        if message.ByteSize() > STEP_DETAILS_BYTES_MAX:
+            message.stacktrace = ""
+        if not (details := message.SerializeToString()) or not self._owner.has_step_extensions:
             return proposal
-        details = pb.StepDetails(details=list(notes.details.values())).SerializeToString()
         code, flags, size = HEADER.unpack_from(proposal)
         field = pb.ProposeRunCompletionMessage(details=details).SerializeToString()
         if size + len(field) > self._frame_bytes_max:
@@ -574,24 +591,39 @@ class AttemptSteps:
             return
         failure = wire.terminal_cause(error)
         if failure is None:
-            failure = self._exhausted(step, error)
-        if failure is None:
-            self._schedule_retry(step, error)
-        else:
+            step.count_failure()
+            if not step.is_last_attempt and _is_final(step, error):
+                failure = TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
+        if failure is not None:
             self._propose_failure(step, failure, error)
+        elif (
+            step.is_last_attempt or self._owner.is_last_execution(step) or not _may_retry(step, self._elapsed_ms(step))
+        ):
+            message = f"step {step.name!r} failed {step.failures} times, the last time with {wire.format_error(error)}"
+            self._give_up(step, TerminalError(message), error)
+        else:
+            self._schedule_retry(step, error)
 
     def _fail_for_good(self, step: Step, error: BaseException) -> None:
         """Propose the failure of a step that runs at most once, whatever the error."""
         if step.execution is not None and step.execution.has_timed_out:
-            reason = f"it took longer than {step.policy.timeout_seconds:g} s"
-            self._propose_failure(step, at_most_once.unknown_outcome(step, reason))
+            self._propose_failure(step, at_most_once.unknown_outcome(step, f"it {step.execution.timeout_reason}"))
             return
-        failure = wire.terminal_cause(error)
-        if failure is None:
-            failure = TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
-        self._propose_failure(step, failure, error)
+        terminal = wire.terminal_cause(error)
+        failure = terminal or TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
+        if terminal is not None or (step.policy.raises is not None and error in step.policy.raises):
+            self._propose_failure(step, failure, error)
+        else:
+            self._give_up(step, failure, error)
 
-    def _propose_failure(self, step: Step, failure: TerminalError, raised: BaseException | None = None) -> None:
+    def _give_up(self, step: Step, failure: TerminalError, raised: BaseException) -> None:
+        """Propose the failure that replaces an unexpected exception, whose traceback the handler never sees."""
+        self._owner.report_giving_up(step, raised)
+        self._propose_failure(step, failure, raised, final_traceback(raised))
+
+    def _propose_failure(
+        self, step: Step, failure: TerminalError, raised: BaseException | None = None, stacktrace: str = ""
+    ) -> None:
         """Propose the step's failure, with the exception that it ``raised`` if the step declares that."""
         proposal = pb.ProposeRunCompletionMessage(
             result_completion_id=step.completion_id, failure=wire.to_failure(failure)
@@ -599,7 +631,7 @@ class AttemptSteps:
         if raised is not None:
             proposal.failure.metadata.extend(exception_metadata(step.policy.raises, raised, failure))
         frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._propose(step, self._with_details(step, frame))
+        self._propose(step, self._with_details(step, frame, stacktrace))
 
     def _propose(self, step: Step, frame: bytes) -> None:
         if step.phase is CANCELLED:
@@ -610,16 +642,6 @@ class AttemptSteps:
         self._owner.propose(frame)
         if self._backing_off:
             self._report_if_idle()
-
-    def _exhausted(self, step: Step, error: BaseException) -> TerminalError | None:
-        """Count a failure. Return the step's terminal error if no retry is allowed or its result is not needed."""
-        step.count_failure()
-        if not step.is_last_attempt and _is_final(step, error):
-            return TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
-        if not step.is_last_attempt and _may_retry(step, self._elapsed_ms(step)):
-            return None
-        message = wire.format_error(error)
-        return TerminalError(f"step {step.name!r} failed {step.failures} times, the last time with {message}")
 
     def _schedule_retry(self, step: Step, error: BaseException) -> None:
         """Report the failure. The node records it, and either calls `retry` when that is due or ends the attempt."""

@@ -39,6 +39,9 @@ THREAD_SCOPE: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVa
 """Creates a context manager that a plain ``def`` step runs in. Interceptors run on the event loop, so they set this to
 manage resources that belong to the step's thread."""
 
+ON_PROGRESS: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_on_progress", default=None)
+"""Restarts the heartbeat timeout of the execution that runs in this context, if it has one."""
+
 _thread_state = local()
 """Holds the ``step`` and ``job`` that the current thread is running."""
 
@@ -62,6 +65,12 @@ def step_cancelled() -> bool:
     An ``async def`` step is cancelled like any asyncio task."""
     step: Step | None = getattr(_thread_state, "step", None)
     return step is not None and (_thread_state.job.abandoned or step.is_settled)
+
+
+def note_progress() -> None:
+    """Tell the current execution that its step is making progress."""
+    if (on_progress := ON_PROGRESS.get()) is not None:
+        on_progress()
 
 
 class NotBegun(Exception):
@@ -158,6 +167,10 @@ class Execution:
     @property
     def has_timed_out(self) -> bool:
         return False
+
+    @property
+    def timeout_reason(self) -> str:
+        return ""
 
     @property
     def thread_runs(self) -> bool:
@@ -277,7 +290,7 @@ class Execution:
 class GuardedExecution(Execution):
     """The execution of a step with a timeout, an unnamed limit, interceptors or resources."""
 
-    __slots__ = ("_called_at", "_decision", "_is_awaiting_thread", "_timeout", "_timer")
+    __slots__ = ("_called_at", "_decision", "_is_awaiting_thread", "_progress_at", "_reason", "_timeout", "_timer")
 
     def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
         super().__init__(facilities, step, context, done)
@@ -285,7 +298,13 @@ class GuardedExecution(Execution):
         self._timeout = asyncio.timeout(None)  # cancels the task when `_timer` says so
         self._timer: asyncio.TimerHandle | None = None  # while the timeout runs
         self._called_at: float | None = None  # when the function was first called, on the loop's clock
+        self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
+        self._reason = ""  # which of its timeouts has expired
         self._is_awaiting_thread = False
+
+    @property
+    def timeout_reason(self) -> str:
+        return self._reason
 
     @property
     def has_timed_out(self) -> bool:
@@ -364,12 +383,15 @@ class GuardedExecution(Execution):
         step = self._step
         try:
             async with self._timeout:
-                if step.policy.timeout_seconds is not None:
-                    self._start_timer(self._facilities.loop.time() + step.policy.timeout_seconds)
+                if step.policy.heartbeat_seconds is not None:
+                    ON_PROGRESS.set(self._note_progress)
+                if step.policy.has_timeout:
+                    self._note_progress()
+                    self._start_timer(self._next_timeout(self._progress_at)[0])
                 return await (proceed() if step.around is None else step.around(proceed, self._facilities.resources))
         except TimeoutError:
             if self._timeout.expired():
-                raise TimeoutError(f"step {step.name!r} took longer than {step.policy.timeout_seconds:g} s") from None
+                raise TimeoutError(f"step {step.name!r} {self._reason}") from None
             raise
         finally:
             if self._timer is not None:
@@ -381,12 +403,10 @@ class GuardedExecution(Execution):
 
     def _check_timeout(self) -> None:
         """End the execution, unless its function was called later than its interceptors and still has time."""
-        seconds, call, now = self._step.policy.timeout_seconds, self._call, self._facilities.loop.time()
-        assert seconds is not None
-        if self._called_at is None:
-            due = now if call is None else now + seconds  # The thread is about to call the function.
-        else:
-            due = self._called_at + seconds
+        call, now = self._call, self._facilities.loop.time()
+        if self._called_at is None and call is not None:  # The thread is about to call the function.
+            self._note_progress()
+        due, self._reason = self._next_timeout(self._progress_at if self._called_at is None else self._called_at)
         if call is not None and call.has_returned and self._is_awaiting_thread:
             due = max(due, now + RETURNED_GRACE_SECONDS)
         if due > now:
@@ -394,10 +414,22 @@ class GuardedExecution(Execution):
         else:
             self._timeout.reschedule(now)
 
+    def _next_timeout(self, started_at: float) -> tuple[float, str]:
+        """Return when the first of the step's timeouts expires, and the words for that."""
+        policy, timeouts = self._step.policy, list[tuple[float, str]]()
+        if (seconds := policy.timeout_seconds) is not None:
+            timeouts.append((started_at + seconds, f"took longer than {seconds:g} s"))
+        if (seconds := policy.heartbeat_seconds) is not None:
+            timeouts.append((self._progress_at + seconds, f"reported no progress for {seconds:g} s"))
+        return min(timeouts)
+
+    def _note_progress(self) -> None:
+        self._progress_at = self._facilities.loop.time()
+
     def _note_call(self) -> None:
         """Start the timeout afresh when the function is first called, which may be in its thread."""
         if self._called_at is None:
-            self._called_at = self._facilities.loop.time()
+            self._called_at = self._progress_at = self._facilities.loop.time()
 
     async def _call_function(self, kwargs: Mapping[str, Any]) -> Any:
         step = self._step

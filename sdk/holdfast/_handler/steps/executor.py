@@ -75,7 +75,7 @@ class StepExecutor:
         policy = step.policy
         is_guarded = not step.kind.is_plain or step.around is not None
         if policy is not DEFAULT_POLICY and not is_guarded:
-            is_guarded = policy.timeout_seconds is not None or (policy.limit is not None and not policy.limit.name)
+            is_guarded = policy.has_timeout or (policy.limit is not None and not policy.limit.name)
         execution = (GuardedExecution if is_guarded else Execution)(self, step, context, done)
         step.queue(holder, execution)
         execution.start()

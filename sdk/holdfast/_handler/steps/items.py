@@ -17,7 +17,7 @@ from typing import Any, cast
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.emitter import ITEM_OVERHEAD_BYTES, Emitter, serialize_item
 from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
-from holdfast._handler.steps.execution import step_cancelled
+from holdfast._handler.steps.execution import note_progress, step_cancelled
 from holdfast._handler.steps.step import Step
 from holdfast.errors import UsageError
 from holdfast.serde import Serde
@@ -48,6 +48,7 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
     content = serialize_item(item, serde)
     if step_cancelled():
         return _ACCEPTED
+    note_progress()
     with _ADOPTION:
         if invocation.emitted is None:
             invocation.emitted = {}

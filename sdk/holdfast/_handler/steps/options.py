@@ -30,6 +30,7 @@ class FailureOptions(msgspec.Struct, frozen=True):
     """The options that decide how a step fails. They are validated even if its result is recorded."""
 
     timeout_seconds: float | None
+    heartbeat_seconds: float | None
     raises: DeclaredExceptions | None
     decode: Callable[[pb.Failure], Exception]  # replaces the future's `decode_failure`
 
@@ -38,9 +39,15 @@ def failure_options(options: StepOptions) -> FailureOptions:
     """Validate the options that decide how a step fails. Raises TypeError, ValueError, UsageError."""
     timeout = options.get("timeout")
     timeout_seconds = None if timeout is None else to_ms(timeout, "timeout") / 1000
+    heartbeat = options.get("heartbeat_timeout")
+    heartbeat_seconds = None if heartbeat is None else to_ms(heartbeat, "heartbeat_timeout") / 1000
+    if heartbeat_seconds == 0:
+        raise ValueError("heartbeat_timeout must be above zero; leave it out for a step that may be silent")
     raises = declared_exceptions(options) if "raises" in options or "retry_if" in options else None
     decode = rebuild_terminal_error if raises is None else raises.rebuild
-    return FailureOptions(timeout_seconds, raises, failure_decoder(decode) if options.get("at_most_once") else decode)
+    if options.get("at_most_once"):
+        decode = failure_decoder(decode)
+    return FailureOptions(timeout_seconds, heartbeat_seconds, raises, decode)
 
 
 def policy_of(options: StepOptions, failures: FailureOptions) -> StepPolicy:
@@ -65,6 +72,7 @@ def policy_of(options: StepOptions, failures: FailureOptions) -> StepPolicy:
         )
     return StepPolicy(
         timeout_seconds=failures.timeout_seconds,
+        heartbeat_seconds=failures.heartbeat_seconds,
         limit=limit,
         raises=failures.raises,
         retry_after=retry_after,

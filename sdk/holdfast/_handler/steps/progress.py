@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from threading import get_ident
 from typing import Any, TypeVar, overload
 
-from holdfast._handler.steps.execution import step_cancelled
+from holdfast._handler.steps.execution import note_progress, step_cancelled
 from holdfast._handler.steps.reporting import notes_of, running_step
 from holdfast._values import wire
 from holdfast.errors import TerminalError
@@ -19,6 +19,19 @@ D = TypeVar("D")
 
 PROGRESS_BYTES_MAX = 256 * 1024
 """Largest progress of a step. The start of each attempt carries that of all its open steps."""
+
+
+def heartbeat() -> None:
+    """From a step that has a ``heartbeat_timeout``: report that it is making progress, so that this time starts again::
+
+        def transcode(video: str) -> None:
+            for frame in frames(video):
+                encode(frame)
+                heartbeat()
+
+    It sends and stores nothing, so it may be called often. In a step without that option it has no effect."""
+    running_step("heartbeat")
+    note_progress()
 
 
 def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
@@ -38,6 +51,7 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
         raise TerminalError(f"{message}: store it elsewhere, and record a reference", code=413)
     if step_cancelled():
         return _Stored(None)
+    note_progress()
     notes = notes_of(invocation, step)
     notes.progress = content  # Before the attempt is read: one that adopts the step from now on sends this value.
     attempt = invocation.active_attempt

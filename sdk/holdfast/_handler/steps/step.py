@@ -129,6 +129,11 @@ class StepPolicy(msgspec.Struct, frozen=True):
     pauses_limit: bool = False
     weight: int | None = None
     at_most_once: bool = False
+    heartbeat_seconds: float | None = None
+
+    @property
+    def has_timeout(self) -> bool:
+        return self.timeout_seconds is not None or self.heartbeat_seconds is not None
 
 
 DEFAULT_POLICY = StepPolicy()
@@ -180,6 +185,11 @@ class StepExecution(Protocol):
 
     @property
     def has_timed_out(self) -> bool: ...
+
+    @property
+    def timeout_reason(self) -> str:
+        """If it has timed out: what it did, as in "took longer than 5 s"."""
+        ...
 
     @property
     def thread_runs(self) -> bool:

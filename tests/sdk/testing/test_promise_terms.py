@@ -1,0 +1,72 @@
+"""A promise that is resolved while its key has no run is for a run that starts soon, never for a much later one."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from holdfast import TerminalError, Workflow, WorkflowContext, WorkflowSharedContext
+from holdfast.testing import Engine
+from holdfast_partition_processor.model import tables as t
+
+expense = Workflow("expense", workflow_completion_retention="1h", journal_retention="3h")
+
+
+@expense.main
+async def run(ctx: WorkflowContext) -> str:
+    try:
+        async with asyncio.timeout(60):
+            return await ctx.promise("approved", str)
+    except TimeoutError:
+        return "expired"
+
+
+@expense.handler
+async def approve(ctx: WorkflowSharedContext, who: str) -> None:
+    await ctx.promise("approved", str).resolve(who)
+
+
+def rows(engine: Engine) -> int:
+    storage = engine._driver.node.storage
+    return len([*storage.scan(t.PROMISE_TERMS, b""), *storage.scan_groups(t.PROMISES, b"")])
+
+
+@pytest.mark.parametrize("later", ["2h", "20d"])  # While the journal is retained, and after.
+async def test_a_late_click_is_refused_and_the_next_run_gets_its_own(later: str) -> None:
+    async with Engine([expense]) as engine:
+        assert await engine.call(run["ada"]) == "expired"
+        await engine.advance(later)
+        with pytest.raises(TerminalError) as caught:
+            await engine.call(approve["ada"], "late")
+        assert caught.value.code == 410
+        handle = await engine.send(run["ada"])
+        await engine.call(approve["ada"], "grace")
+        assert await handle.result() == "grace"
+        await engine.advance("4h")
+        assert rows(engine) == 0
+        await engine.call(approve["ada"], "early")
+        assert await engine.call(run["ada"]) == "early"
+
+
+async def test_an_early_result_waits_for_the_retention_and_then_belongs_to_the_run(caplog) -> None:
+    async with Engine([expense]) as engine:
+        await engine.call(approve["ada"], "early")
+        await engine.advance("59m")
+        handle = await engine.send(run["ada"], delay="1d")
+        assert await handle.result() == "early"
+        assert "promise" not in caplog.text
+
+
+async def test_a_result_that_no_run_claims_is_deleted_and_reported(caplog) -> None:
+    async with Engine([expense]) as engine:
+        await engine.call(approve["ada"], "first")
+        assert await engine.call(run["ada"]) == "first"
+        await engine.advance("4h")
+        await engine.call(approve["ada"], "second click")
+        await engine.crash("node")
+        await engine.advance("62m")
+        assert "promise 'approved' of workflow expense, key 'ada'" in caplog.text
+        assert await engine.call(run["ada"]) == "expired"
+        await engine.advance("31d")
+        assert rows(engine) == 0

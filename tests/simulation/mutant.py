@@ -19,10 +19,11 @@ class World:
 
 @dataclass(frozen=True)
 class Backups:
-    """Detection by simulations with a backup and restores."""
+    """Detection by simulations with a backup and restores. With ``rule``, other violations don't count."""
 
     seeds: int = 30
     seed: int = 0
+    rule: str = ""
 
 
 @dataclass(frozen=True)

@@ -99,7 +99,8 @@ def find_by_backups(finder: Backups) -> str | None:
         try:
             run(seed)
         except Violation as violation:
-            return f"backups, seed {seed}: {violation.rule}: {violation.what[:300]}"
+            if finder.rule in ("", violation.rule):
+                return f"backups, seed {seed}: {violation.rule}: {violation.what[:300]}"
     return None
 
 

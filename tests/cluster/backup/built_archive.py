@@ -64,3 +64,11 @@ class BuiltArchive(Archive):
 
     def stored_keys(self) -> set[str]:
         return {str(path.relative_to(self.directory)) for path in self.directory.glob("*/*/*")}
+
+
+class InlineThreads:
+    """A `StoreThreads` that does the work in the event loop."""
+
+    async def run(self, work, *args):
+        await asyncio.sleep(0)
+        return work(*args)

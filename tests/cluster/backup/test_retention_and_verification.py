@@ -4,7 +4,7 @@ import pytest
 
 from holdfast_cluster.backup import retention
 from holdfast_cluster.backup.retention import delete_expired
-from holdfast_cluster.backup.verification import bad_objects
+from holdfast_cluster.backup.verification import bad_objects, missing_end
 from tests.cluster.backup.built_archive import BuiltArchive, time_of
 
 
@@ -65,3 +65,12 @@ def test_a_snapshot_that_expires_during_the_check_is_no_problem(archive):
     oldest = group.snapshots()[0]
     expired = [group.snapshot_key(oldest), group.part_key(oldest, 0)]
     assert list(bad_objects(group, lambda text: archive.store.delete(expired))) == []
+
+
+def test_an_archive_that_ends_before_its_leaders_last_upload_is_noticed(archive):
+    group = archive.group(0)
+    archive.add_entries(0, 9, b"")
+    archive.add_entries(0, 10, b"")
+    assert missing_end(group, 10) is None
+    archive.store.delete([group.chunk_key(10)])
+    assert missing_end(group, 10) == f"{archive.url}/{group.chunk_key(10)} is missing"

@@ -1,8 +1,9 @@
 """Each dependency between partitions holds back an entry, and marks a snapshot that already has it as too new."""
 
 import pytest
+from msgspec.structs import replace
 
-from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, replay_to_cut
+from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import removed_key, shipped_key
@@ -78,3 +79,29 @@ def test_a_snapshot_is_ahead_if_it_holds_an_effect_without_its_cause():
     assert ahead_of_cut([catalog, pinned]) == {1}
     catalog.storage.put(t.META, b"", removed_key("dp_2"), 1)
     assert ahead_of_cut([catalog, pinned]) == set()
+
+
+def test_an_invocation_that_a_snapshot_has_pinned_already_does_not_wait_again():
+    pinned = replay(1, CALL, PINS[0])
+    pinned.apply_next()
+    row = pinned.storage.get(t.INVOCATIONS, b"", t.sortable_id(CALL.id))
+    pinned.storage.put(t.INVOCATIONS, b"", t.sortable_id(CALL.id), replace(row, deployment="dp_2"))
+    assert cut(replay(0), pinned) == [(0, None), (2, None)]
+
+
+@pytest.mark.parametrize("command", [c.Ingest(b"p" * 16, 5, CALL), c.Ingest(7, 5, CALL), c.OutboxShipped(7, 5)])
+def test_an_entry_about_a_producer_or_an_unknown_partition_waits_for_nothing(command):
+    assert cut(replay(0), replay(1, command)) == [(0, None), (1, None)]
+
+
+def test_only_partitions_that_wait_for_each_other_are_blocked_forever():
+    cycle = [replay(0, c.Ingest(1, 1, CALL)), replay(1, c.Ingest(0, 1, CALL))]
+    chain = [replay(0, c.Ingest(1, 1, CALL)), replay(1)]
+    assert (cut(*cycle), cut(*chain)) == ([(0, 1), (0, 0)], [(0, 1), (0, None)])
+    assert (blocked_forever(cycle), blocked_forever(chain)) == (cycle, [])
+
+
+def test_the_time_of_a_replay_is_its_latest_although_a_new_leaders_clock_is_behind():
+    batches = iter([(1, c.Batch(c.FORMAT_VERSION, 500, ())), (2, c.Batch(c.FORMAT_VERSION, 400, ()))])
+    alone = Replay(0, 1, MemoryStorage(), batches)
+    assert (cut(alone), alone.time_ms) == ([(2, None)], 500)

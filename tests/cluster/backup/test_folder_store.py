@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from holdfast_cluster.backup.object_store import ABANDONED_SECONDS, BadObject, FolderStore
+from holdfast_cluster.backup.object_store import ABANDONED_SECONDS, BadObject, FolderStore, StoreUnavailable
 
 
 @pytest.fixture
@@ -41,3 +41,13 @@ def test_an_object_is_neither_overwritten_nor_read_beyond_a_limit(store):
     assert (list(store.objects("log", after="log/1")), store.folders()) == ([("log/2", 5)], [".incoming", "log"])
     with pytest.raises(BadObject, match="has 5 bytes"):
         store.read("log/2", 4)
+
+
+def test_a_folder_that_vanishes_during_an_upload_is_not_created_again(tmp_path, monkeypatch):
+    store = FolderStore("file:///archive", tmp_path / "mount")
+    store.prepare()
+    unmount = [lambda: (tmp_path / "mount").rename(tmp_path / "unmounted")]
+    monkeypatch.setattr(os, "fsync", lambda descriptor: unmount and unmount.pop()())
+    with pytest.raises(StoreUnavailable):
+        store.create("log/1", b"")
+    assert os.listdir(tmp_path) == ["unmounted"]

@@ -108,3 +108,15 @@ async def test_tables_of_an_earlier_format_are_copied_only_after_their_upgrade(s
 async def test_a_public_logs_snapshot_requires_the_entries_that_record_its_trim(site):
     uploaded = await PublicLogSnapshots(SimpleNamespace(first_index=5, delivered=9), lambda: 1_000).upload(None)
     assert (uploaded.id.applied_index, uploaded.required_index) == (4, 9)
+
+
+async def test_a_copy_that_ends_after_its_upload_was_cancelled_is_removed(site):
+    copying = asyncio.get_running_loop().create_future()
+    site.processor.take_snapshot = lambda *arguments: copying.set_result(arguments)
+    upload = asyncio.create_task(site.upload())
+    path, done = await copying
+    upload.cancel()
+    await asyncio.wait([upload])
+    await asyncio.to_thread(Path(path).write_bytes, TABLES)
+    done(7, None)
+    assert not await asyncio.to_thread(Path(path).exists)

@@ -64,6 +64,7 @@ def handler(
             request_bytes_max=2 * BODY_BYTES_MAX,  # Lambda enforces its own, lower limit.
             frame_bytes_max=VALUE_BYTES_MAX,
             log_level=log_level,
+            serves_one_request=True,
         )
     )
 

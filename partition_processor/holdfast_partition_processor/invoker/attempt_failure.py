@@ -18,6 +18,7 @@ from holdfast_partition_processor.catalog.catalog import Settings
 from holdfast_partition_processor.model.command import (
     AfterFailure,
     AttemptFailed,
+    Crash,
     Failure,
     GiveUp,
     Pause,
@@ -74,6 +75,7 @@ class Failed(msgspec.Struct, frozen=True):
     """Whether the app keeps the attempt's steps running for the next attempt."""
     suspension: bytes = b""
     """Body of the Suspension, if the attempt ended only to wait for step retries. That is no additional failure."""
+    crash: Crash | None = None
 
 
 class FrameRefused(Exception):
@@ -130,6 +132,11 @@ def from_long_journal(journal_bytes: int, limit: int) -> Failed:
     what = f"its journal has {journal_bytes:,} bytes, the limit is {limit:,} (invoker.journal_max)"
     advice = "start a new journal with ctx.checkpoint, or move parts of the work to other handlers"
     return Failed(Failure(413, f"{what}; {advice}"), then=Pause())
+
+
+def from_large_request(failure: Failure) -> Failed:
+    """Describe a request that is too large for its endpoint. It pauses the invocation, since journals only grow."""
+    return Failed(failure, then=Pause())
 
 
 def from_inactivity(quiet_ms: int, settings: Settings) -> Failed:
@@ -190,6 +197,7 @@ def command(
         protocol,
         detached=failed.detached,
         suspension=failed.suspension,
+        crash=failed.crash,
     )
 
 

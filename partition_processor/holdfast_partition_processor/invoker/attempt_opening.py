@@ -160,6 +160,8 @@ class Opener:
             opening.continued = attempt.activity > 0
         if attempt.is_invited:
             opening.invited = True
+        if attempt.resolved is not None and attempt.resolved.settings.retry_max_attempts == 1:
+            opening.single_attempt = True
         if predecessor:
             opening.predecessor = predecessor
         if trace is not None:
@@ -204,7 +206,11 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
             elapsed_ms=max(0, now_ms - failed.since_ms),
             due_ms=failed.due_ms if failed.due_ms > now_ms else 0,
         )
-    if row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
+    if row.suspicion is not None:
+        opening.crashes = row.suspicion.crashes
+        opening.culprits.extend(row.suspicion.culprits)
+        opening.failed_steps.add(step=0)  # Only the culprits, which are listed above, are charged for crashes.
+    elif row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
         reported = max(failed.failures for failed in row.failed_steps)
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
     if row.awakeables:

@@ -22,8 +22,11 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.trace import TraceContext, untraced
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
 from holdfast_proto.session import Session, SessionStream
+
+RUNNING_ANSWERS_MAX = 10_000
+"""Most answers to Running in one request. Further steps ask again in a later one."""
 
 
 class AttemptStream:
@@ -44,6 +47,11 @@ class AttemptStream:
     def session(self) -> Session | None:
         """The session that carries the stream, if one does."""
         return None
+
+    @property
+    def isolates_suspects(self) -> bool:
+        """Whether the app reports what a crash is to be blamed on. Over HTTP an earlier SDK can't be told apart."""
+        return True
 
     def prepare(self, row: Invocation, text_id: str, key: str, trace: TraceContext | None, node_traces: bool) -> None:
         """Set what precedes the first frames."""
@@ -70,7 +78,18 @@ class AttemptStream:
     def acknowledge_progress(self, step: int) -> bytes:
         return encode_frame(MessageType.STEP_PROGRESS, ep.StepProgress(step=step).SerializeToString())
 
+    def answer_running(self, step: int) -> bytes:
+        return encode_frame(MessageType.RUNNING, ep.Running(step=step).SerializeToString())
+
+    def allowed_starts(self) -> list[int]:
+        """Return the steps whose permission to start is only in the latest request, so that none has begun if that
+        request was not processed."""
+        return []
+
     # ------------------------------------------------------------ from the app
+
+    def on_turn_ended(self, step: int) -> None:
+        """Record that a step no longer needs the answer to its Running."""
 
     def on_step_limit(self, step: int, is_request: bool) -> bool:
         """Record that a step requests or releases a permit. Return False if the attempt has requested it before."""
@@ -100,6 +119,10 @@ class InSession(AttemptStream):
     def session(self) -> Session:
         return self.wire.session
 
+    @property
+    def isolates_suspects(self) -> bool:
+        return self.wire.session.peer.isolates_suspects
+
 
 class OverHttp(AttemptStream):
     __slots__ = ("_protocol",)
@@ -127,6 +150,10 @@ class OverHttp(AttemptStream):
 class ForRestate(OverHttp):
     __slots__ = ()
 
+    @property
+    def isolates_suspects(self) -> bool:
+        return False
+
     def notifications(self, frames: bytes) -> bytes:
         return without_metadata(frames) if self._protocol == WITHOUT_METADATA else frames
 
@@ -134,7 +161,7 @@ class ForRestate(OverHttp):
 class RequestResponse(OverHttp):
     """Keeps what the app must be told again in each request, because each may reach another process."""
 
-    __slots__ = ("_permits", "_start_answers", "_start_tokens", "has_unsent", "is_parked")
+    __slots__ = ("_permits", "_running_answers", "_start_answers", "_start_tokens", "has_unsent", "is_parked")
     defers_input = True
 
     def __init__(self, wire: HttpStream) -> None:
@@ -145,6 +172,7 @@ class RequestResponse(OverHttp):
         self._permits: dict[int, bool] = {}  # By step that has requested a permit and not released it: is it granted?
         self._start_tokens: dict[int, int] = {}  # By step without a result, the token with which it has asked to start.
         self._start_answers: dict[int, bytes] = {}  # By such a step, the StepStart frame that answers it.
+        self._running_answers: dict[int, bytes] = {}  # By step that has asked with Running, and has not ended.
 
     def notifications(self, frames: bytes) -> bytes:
         self.has_unsent = True
@@ -165,6 +193,19 @@ class RequestResponse(OverHttp):
 
     def acknowledge_progress(self, step: int) -> bytes:
         return b""
+
+    def answer_running(self, step: int) -> bytes:
+        if len(self._running_answers) < RUNNING_ANSWERS_MAX:
+            self._running_answers[step] = super().answer_running(step)
+        self.has_unsent = True
+        return b""
+
+    def allowed_starts(self) -> list[int]:
+        answers = (ep.StepStart.FromString(frame[HEADER_BYTES:]) for frame in self._start_answers.values())
+        return [answer.step for answer in answers if not answer.refused]
+
+    def on_turn_ended(self, step: int) -> None:
+        self._running_answers.pop(step, None)
 
     def on_step_limit(self, step: int, is_request: bool) -> bool:
         if not is_request:
@@ -194,7 +235,7 @@ class RequestResponse(OverHttp):
 
     @property
     def may_park(self) -> bool:
-        return bool(self._permits or self._start_tokens)
+        return bool(self._permits or self._start_tokens or self._running_answers)
 
     def park(self) -> None:
         """Finish the request, whose response has ended while steps wait for the node."""
@@ -210,7 +251,7 @@ class RequestResponse(OverHttp):
         """Send the attempt's first frames, with the permits and answers that its steps have got."""
         grant = super().grant_permit
         grants = b"".join(grant(step) for step, is_granted in self._permits.items() if is_granted)
-        starts = b"".join(self._start_answers.values())
+        starts = b"".join((*self._running_answers.values(), *self._start_answers.values()))
         self.wire.send(opening + grants + starts)
         self.wire.connect()
 

@@ -18,6 +18,7 @@ from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_failure import Failed
 from holdfast_partition_processor.invoker.host import InvokerHost
+from holdfast_partition_processor.machine.invocation import suspects
 from holdfast_partition_processor.model.command import AttemptFailed, Pause, Unwind
 from holdfast_partition_processor.model.counts import AttemptCounts, FailureClass
 from holdfast_partition_processor.model.invocation import Invocation
@@ -43,6 +44,12 @@ class FailurePolicy:
 
         ``progressed`` is whether the attempt has stored a command, in which case this failure counts as the first.
         """
+        if failed.crash is not None and failed.crash.culprits:
+            assert attempt.reader is not None, "only an open attempt crashes"
+            if progressed:
+                invocation, progressed = replace(invocation, retry_count=0, unreached=0, failed_in_steps=0), False
+            invocation = replace(invocation, suspicion=attempt.reader.suspicion)
+            invocation = suspects.after_crash(invocation, failed.crash, self._host.now_ms())
         command = attempt_failure.command(
             failed,
             invocation,

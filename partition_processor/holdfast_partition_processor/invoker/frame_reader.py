@@ -23,7 +23,7 @@ from holdfast_partition_processor.machine.invocation.suspension import TooDeep
 from holdfast_partition_processor.machine.journal.validation import PARSERS, RULES, validate
 from holdfast_partition_processor.model.command import HandlerType, ParsedFrame, Pause, ResolvedCall, StoredFrame
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import Invocation, Suspicion
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -57,6 +57,9 @@ AWAITED_MAX = 1_000
 AWAITED_BYTES_MAX = 16 * 1024
 """A larger AwaitingOn frame is ignored."""
 
+RUNNING_MAX = 10_000
+"""Most steps of one attempt that are remembered as running, for blaming a crash."""
+STEP_NAME_CHARACTERS_MAX = 200
 NOTE_CHARACTERS_MAX = 1_000
 LOG_BYTES_MAX = 64 * 1024
 """Largest Log frame that is stored. Our SDK sends no larger ones, and a truncated frame can't be read."""
@@ -81,6 +84,7 @@ class Received(msgspec.Struct, gc=False):
     non_journal_bytes: int = 0  # The part of `size` that does not go into the journal.
     has_step_report: bool = False
     withdraws_start: bool = False
+    answers: bytes = b""  # The frames to send to the endpoint at once.
     parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
     running_threads: list[int] = []  # Steps that have ended while their threads still run.
 
@@ -102,6 +106,8 @@ class FrameReader(msgspec.Struct, eq=False):
     open_steps: int = 0  # Steps that have started and have no outcome yet.
     unacknowledged_steps: int = 0  # Proposed outcomes that the endpoint retains until they are acknowledged.
     has_called: bool = False
+    running: dict[int, ep.Running] | None = None  # By step, what a crash would be blamed on; None without any report.
+    _is_acquitted: bool = False
     _awaiting_frames: int = 0  # AwaitingOn frames since the last other activity.
     _has_step_limits: bool = False  # One of the steps has requested a permit.
     _has_output: bool = False
@@ -119,6 +125,11 @@ class FrameReader(msgspec.Struct, eq=False):
             found.waiting_signals.extend(each for each in node.waiting_signals if each != SIGNAL_CANCEL)
             found.waiting_named_signals.extend(node.waiting_named_signals)
         return None if self.awaiting is None else found
+
+    @property
+    def suspicion(self) -> Suspicion | None:
+        """The invocation's suspicion once the frames that were read are applied."""
+        return None if self._is_acquitted else self.invocation.suspicion
 
     def update(self, invocation: Invocation) -> None:
         """Continue with a newer row of the invocation."""
@@ -301,6 +312,7 @@ class FrameReader(msgspec.Struct, eq=False):
 
     def _read_step_report(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
         received.has_step_report = True
+        self._is_acquitted |= frame.message.resumed
         return frame
 
     def _read_output(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
@@ -349,6 +361,8 @@ class FrameReader(msgspec.Struct, eq=False):
                 self.note = awaiting
             else:
                 self.awaiting = awaiting
+        elif code == M.RUNNING:
+            self._read_running(received, ep.Running.FromString(body))
         elif code == M.CREDIT:
             received.granted += ep.Credit.FromString(body).bytes
         elif code == M.HALF_CLOSE and self.stream.may_park:
@@ -361,6 +375,21 @@ class FrameReader(msgspec.Struct, eq=False):
             received.reset, received.ended = ep.Reset.FromString(body), True
         else:
             raise InvalidFrame(f"message type 0x{code:04x} is not one that an endpoint may send")
+
+    def _read_running(self, received: Received, message: ep.Running) -> None:
+        if self.running is None:
+            self.running = {}
+        if message.state == ep.Running.NO:
+            self.running.pop(message.step, None)
+            self.stream.on_turn_ended(message.step)
+            return
+        if len(self.running) < RUNNING_MAX or message.step in self.running:
+            name = message.name[:STEP_NAME_CHARACTERS_MAX]
+            self.running[message.step] = ep.Running(
+                step=message.step, state=message.state, name=name, has_own_limits=message.has_own_limits
+            )
+        if message.asks:
+            received.answers += self.stream.answer_running(message.step)
 
     def _refused(
         self, received: Received, code: int, what: str, status: int = PROTOCOL_VIOLATION, name: str = ""

@@ -46,6 +46,7 @@ from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps, restore_failures
+from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.step import Step
@@ -76,6 +77,8 @@ STEP_EXTENSION_FEATURES = 4
 """From this level on, a node can store a step's start, progress, weight and details."""
 HAND_BACK_FEATURES = 5
 """From this level on, a node queues an attempt again that the app hands back."""
+RUNNING_FEATURES = 5
+"""From this level on, a node accepts Running."""
 WITHDRAWAL_FEATURES = 5
 """From this level on, a node accepts `StepStart.withdrawn`."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
@@ -148,6 +151,7 @@ class Attempt:
         "has_sent",
         "is_queued",
         "phase",
+        "turns",
     )
 
     def __init__(
@@ -195,7 +199,13 @@ class Attempt:
         self._inherited: StateSnapshot | None = None
         self.final_state: StateSnapshot | None = None
         """Set when an exclusive handler has ended with End."""
+        self.turns: AttemptTurns | None = None
+        """Set for a suspect, and when a step's last permitted execution begins."""
         environment.clock.observe(opening.node_time_ms)
+        if environment.steps.isolation.lone is not None:
+            environment.steps.isolation.accompany()
+        if opening.crashes or opening.single_attempt:
+            self.create_turns()
 
     # ---------------------------------------------------------------- from the node
 
@@ -229,6 +239,9 @@ class Attempt:
         elif code == MessageType.STEP_PROGRESS:
             if self._steps is not None and self._steps.progress is not None:
                 self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
+        elif code == MessageType.RUNNING:
+            if (turns := self.create_turns()) is not None:
+                turns.answered(ep.Running.FromString(body).step)
         elif code != MessageType.COMMAND_ACK:
             raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         return True
@@ -248,6 +261,8 @@ class Attempt:
     def half_close(self) -> None:
         """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
+        if self.turns is not None:
+            self.turns.hurry()
 
     def withhold_steps(self) -> None:
         """Leave the steps that have not begun to another process. The attempt is handed back in place of suspending."""
@@ -302,11 +317,23 @@ class Attempt:
                 return True
             if type(self._runner) is ThreadRunner:
                 self._runner.advance()
-            elif self.phase is RUNNING:  # Sending items fails the attempt if the codec raises.
+            # Sending items fails the attempt if the codec raises.
+            elif self.phase is RUNNING and (self.turns is None or self._may_replay(self.turns)):
                 self._start_handler()
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail_unexpectedly(error)
         return self._async_runner is not None
+
+    def _may_replay(self, turns: AttemptTurns) -> bool:
+        invocation = self._invocation
+        if turns.is_suspect and self._environment.steps.detached.has_steps(invocation.id, invocation.created_ms):
+            turns.acquit()  # This process has outlived the lost attempt.
+        return turns.may_replay()
+
+    def create_turns(self) -> AttemptTurns | None:
+        if self.turns is None and self._opening is not None and self._opening.features >= RUNNING_FEATURES:
+            self.turns = AttemptTurns(self._environment.steps.isolation, self, self._opening)
+        return self.turns
 
     def abort(self, detach: bool = False) -> None:
         """End without sending anything, as the stream is gone. With ``detach``, steps continue for the next attempt."""
@@ -574,6 +601,8 @@ class Attempt:
             context.new_steps = self._create_steps().adopt(detached, context.new_steps, context.has_volatile_inputs)
         if recorded and self.node_retries_steps:
             context.new_steps = self._create_steps().continue_back_offs(context.new_steps, recorded)
+        if self.turns is not None:
+            self.turns.replayed(context.new_steps)
         return bool(detached)
 
     @property
@@ -686,6 +715,8 @@ class Attempt:
         if self._capacity is not None and self._capacity.is_waiting(self):
             self._stream.send([EXECUTING])  # An older node can't take it back.
         if self._steps is None:
+            if self.turns is not None and self.turns.is_waiting:
+                self._stream.send([EXECUTING])
             return
         self._steps.release_recorded()
         if self._steps.executing:
@@ -901,6 +932,8 @@ class Attempt:
             frames += self._emitter.take()
         if self._held:
             frames = self._held + frames
+        if self.turns is not None:
+            self.turns.close()  # It must not send anything ahead of these frames.
         if self._steps is not None and self._steps.executing:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
             if last is not PARKED:
@@ -930,6 +963,8 @@ class Attempt:
             self._held = []
             self._environment.held.discard(self)
         running = list(steps.executing) if detach and steps is not None else []
+        if self.turns is not None:
+            self.turns.close()
         if steps is not None:
             steps.close(detach)
         if self._capacity is not None and self._capacity.is_watching:

@@ -73,7 +73,9 @@ class Application:
         request_bytes_max: int,
         frame_bytes_max: int,
         log_level: int | None,
+        serves_one_request: bool = False,
     ) -> None:
+        self._serves_one_request = serves_one_request
         checked = check_services(services)
         self._handlers = handlers_of(checked, interceptors)
         self._manifest = with_encoded_inputs(manifest(checked), codec)
@@ -185,7 +187,12 @@ class Application:
             handler_threads = WorkerThreads(loop, "holdfast-handler", self._handler_threads_max)
             step_threads = WorkerThreads(loop, "holdfast-step", self._step_threads_max)
             self._threads = [handler_threads, step_threads]
-            steps = StepExecutor(loop, step_threads, result_bytes_max=self._step_result_bytes_max)
+            steps = StepExecutor(
+                loop,
+                step_threads,
+                result_bytes_max=self._step_result_bytes_max,
+                serves_one_request=self._serves_one_request,
+            )
             telemetry = steps.watch = Telemetry.installed()
             self._environment = AttemptEnvironment(
                 loop,

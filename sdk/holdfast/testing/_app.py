@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.registration import ServiceBase
@@ -182,6 +184,8 @@ class EngineApp:
         if which in self._crashed_steps or self._random.random() >= self._crash_rate:
             return False
         self._crashed_steps.add(which)
+        for served in self._served.values():  # The point is to run the step again, so it is not blamed.
+            served.node.peer = replace(served.node.peer, isolates_suspects=False)
         self.crash()
         return True
 
@@ -228,6 +232,7 @@ class EngineSteps(StepExecutor):
         wake: Callable[[], None],
     ) -> None:
         super().__init__(loop, threads, OpenResources(loop, resources))
+        self.isolation.keeps_apart = False
         self._wake = wake
         self.running: dict[Step, None] = {}
         self._clock = clock

@@ -503,7 +503,7 @@ async def test_invalid_responses_fail_their_attempt_only(bench: Bench, name: str
     bench.start(victim, INPUT)
     failed = await bench.failure(victim.id)
     assert expected in failed.failure.message, failed.failure.message
-    assert isinstance(failed.then, Retry)
+    assert isinstance(failed.then, Pause if failed.failure.code == 413 else Retry)
     greeted = bench.row()
     bench.start(greeted, INPUT)
     assert isinstance((await bench.commands(greeted.id))[0], Effects)

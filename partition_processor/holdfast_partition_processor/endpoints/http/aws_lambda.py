@@ -25,6 +25,7 @@ from holdfast_partition_processor.endpoints.http.client import (
     Declined,
     HttpFailed,
     LinkUser,
+    Rejected,
     Unreachable,
     fetch,
 )
@@ -38,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 INVOKE_SECONDS_MAX = 16 * 60.0
 """A function may run for 15 minutes."""
+EVENT_BYTES_MAX = 6 * 1024 * 1024
 ANSWER_BYTES_MAX = 16 * 1024 * 1024
 """Lambda's own limit is 6 MB."""
 COMPRESSED_FROM_BYTES = 4 * 1024 * 1024
@@ -145,7 +147,7 @@ class Function:
     ) -> None:
         try:
             head, response = await self._invoke(method, path, fields, body)
-        except Declined as error:
+        except (Declined, Rejected) as error:
             call.closed = True
             receiver.on_lost(error)
         except Unreachable as error:
@@ -176,6 +178,10 @@ class Function:
             "body": b64encode(body).decode(), "isBase64Encoded": True,
         }  # fmt: skip
         payload = json.dumps(event, separators=(",", ":")).encode()
+        if len(payload) > EVENT_BYTES_MAX:
+            size = f"its journal and state take {len(payload):,} bytes, Lambda's limit is {EVENT_BYTES_MAX:,}"
+            advice = "serve the handler elsewhere and resume it there; ctx.checkpoint and lazy_state keep events small"
+            raise Rejected(f"{size}; {advice}", 413)
         try:
             signed = await asyncio.to_thread(self._sign, self._url, payload)
         except Exception as error:  # botocore raises many kinds when it can't get credentials
@@ -211,7 +217,7 @@ class FunctionCall:
 
 
 def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
-    """Extract the function's HTTP response from the response of Invoke. Raises Declined, HttpFailed."""
+    """Extract the function's HTTP response from the response of Invoke. Raises Declined, Rejected, HttpFailed."""
     try:
         response: Any = json.loads(body)
     except (ValueError, RecursionError):
@@ -224,7 +230,7 @@ def _read(head: Head, body: bytes) -> tuple[Head, bytes]:
         message, delay_ms = f"Lambda refuses to invoke it with {why}", retry_after_ms(head.headers)
         if head.status == 429 or kind in NOT_READY or (head.status == 503 and delay_ms is not None):
             raise Declined(message, head.status, delay_ms)
-        raise HttpFailed(message)
+        raise Rejected(message, head.status) if 400 <= head.status < 500 else HttpFailed(message)
     if b"x-amz-function-error" in head.headers:
         detail = f"{document.get('errorType', 'Error')}: {document.get('errorMessage', 'no message')}"
         raise HttpFailed(f"the function failed before its handler answered: {detail[:1_000]}")

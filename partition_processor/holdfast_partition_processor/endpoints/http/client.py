@@ -57,6 +57,14 @@ class Declined(StreamLost):
         self.delay_ms = delay_ms
 
 
+class Rejected(StreamLost):
+    """The platform that hosts an endpoint did not start it, for a reason that an operator has to remove."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
+
+
 class Exchange(Protocol):
     """One HTTP request and its response."""
 

@@ -24,12 +24,20 @@ from collections.abc import Callable
 from typing import Protocol
 from urllib.parse import quote
 
-from holdfast_partition_processor.endpoints.http.client import REOPENED_MAX, Declined, Exchange, Link, LinkUser
+from holdfast_partition_processor.endpoints.http.client import (
+    REOPENED_MAX,
+    Declined,
+    Exchange,
+    Link,
+    LinkUser,
+    Rejected,
+)
 from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.http2 import Head, Receiver, StreamLost
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
+TOO_LARGE = 413
 TOO_MANY_REQUESTS = 429
 UNAVAILABLE = 503
 REFUSAL_BYTES_MAX = 2_000
@@ -45,7 +53,7 @@ _HALF_CLOSE = MessageType.HALF_CLOSE.to_bytes(2, "big")
 _ADVICE = {
     401: "does it expect another identity of this node (security.identity_key)?",
     404: "does it still have this handler?",
-    413: "the journal is too large for it",
+    TOO_LARGE: "the journal is too large for it",
     415: "it no longer supports this protocol version",
 }
 
@@ -343,6 +351,9 @@ class HttpStream(Receiver):
         self._target.ended(self)
         if isinstance(error, Declined):
             self._lose(error.status, f"{self._target.name}: {error}", error.delay_ms, declined=True)
+            return
+        if isinstance(error, Rejected):
+            self._lose(error.status, f"{self._target.name}: {error}")
             return
         together = self._link is not None and self._link.closed
         left = self._link is not None and self._link.draining  # A GOAWAY is routine, so the retry need not wait.

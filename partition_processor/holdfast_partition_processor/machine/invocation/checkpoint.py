@@ -66,6 +66,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
         awakeables=message.awakeables,
         commands=1,
         failed_steps=(),
+        suspicion=None,
         list_bytes=0,
         signals=0,
     )

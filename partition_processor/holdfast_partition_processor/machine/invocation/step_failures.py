@@ -26,7 +26,9 @@ FAILED_STEPS_MAX = 1_000
 def apply_step_report(context: ApplyContext, update: InvocationUpdate, report: ep.StepReport) -> None:
     """Record a step's failure in the invocation's row, and update its failure counts. ``report`` is validated."""
     if report.resumed:
-        _recount(context, update, tuple(replace(record, crashes=0) for record in update.row.failed_steps))
+        update.row = replace(update.row, suspicion=None)
+        failed = (replace(record, crashes=0) for record in update.row.failed_steps if record.failures)
+        _recount(context, update, tuple(failed))
     if report.resumed or not report.step or (report.due_ms and not report.error):
         return  # It reports no new failure.
     error = pb.ErrorMessage.FromString(report.error)

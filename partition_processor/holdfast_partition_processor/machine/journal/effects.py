@@ -22,6 +22,7 @@ from holdfast_partition_processor.machine.invocation import (
     lifecycle,
     step_failures,
     stopping,
+    suspects,
     suspension,
 )
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
@@ -224,6 +225,8 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     last = LastFailure(
         command.failure, context.now_ms, command.related_index, command.related_name, command.related_type
     )
+    if command.crash is not None:
+        update.row = suspects.after_crash(update.row, command.crash, context.now_ms)
     then = _AFTER[type(command.then)]
     if update.row.pause_requested and then is Status.BACKING_OFF:
         then = Status.PAUSED
@@ -235,7 +238,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     match command.then:
         case c.Retry(at_ms=at_ms):
             reached, limited, detached = command.reached, command.limited, command.detached
-            if reached and update.row.failed_steps:
+            if reached and update.row.failed_steps and command.crash is None:
                 step_failures.count_crash(context, update, command.waiting_steps)
             lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():

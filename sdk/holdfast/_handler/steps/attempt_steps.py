@@ -22,6 +22,7 @@ from holdfast._handler.steps.detached import AttachedAttempt
 from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
+from holdfast._handler.steps.isolation import AttemptTurns, is_last_execution
 from holdfast._handler.steps.items import move_items
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
@@ -68,6 +69,12 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         ...
 
     def send_frames(self, frames: list[bytes]) -> None: ...
+
+    turns: AttemptTurns | None
+
+    def create_turns(self) -> AttemptTurns | None:
+        """Return `turns`, which is created if necessary. Return None if the node does not accept its reports."""
+        ...
 
     @property
     def has_step_extensions(self) -> bool:
@@ -210,15 +217,14 @@ class AttemptSteps:
     @property
     def only_awaits_permits(self) -> bool:
         """Whether steps wait for permits, or for the permission to start, while no step runs."""
-        waiting = {*self.awaiting_permit, *(self._starting or ())}
+        turns = self._owner.turns
+        asking = {*(self._starting or ()), *(() if turns is None else turns.awaiting_request)}
+        waiting = {*self.awaiting_permit, *asking}
         if not waiting:
             return False
         waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
-        return all(step.completion_id in waiting or self._is_queued_behind_start(step) for step in self.executing)
-
-    def _is_queued_behind_start(self, step: Step) -> bool:
-        """Return whether the step may be waiting for a thread or a limit that a step in AWAITING_START holds."""
-        return step.phase is QUEUED and bool(self._starting)
+        # A queued step may be waiting for a thread or a limit that a step in AWAITING_START holds.
+        return all(step.completion_id in waiting or (asking and step.phase is QUEUED) for step in self.executing)
 
     @property
     def awaiting_retry(self) -> list[int]:
@@ -346,17 +352,42 @@ class AttemptSteps:
 
     def may_begin(self, step: Step) -> bool:
         """Return whether a step that has its thread and permits may begin. One that runs at most once asks the node."""
+        if (step.retry is not None or self._owner.turns is not None) and not self._has_turn(step):
+            return False
         if not step.policy.at_most_once:
             return True
+        step.await_start()
+        self._request_start(step)
+        return False
+
+    def _has_turn(self, step: Step) -> bool:
+        """Return whether the step may run, as far as crashes are concerned. If not, it is in AWAITING_START."""
+        turns = self._owner.create_turns() if is_last_execution(step) else self._owner.turns
+        if turns is None:
+            return True
+        if (failure := turns.exhaustion(step, self._executor.now_ms())) is not None:
+            step.await_start()
+            assert step.execution is not None, "it is in AWAITING_START"
+            step.execution.refuse_start(failure)
+            return False
+        is_only_step = self._detached.invocations == len(self.executing) == 1
+        return turns.may_begin(step, partial(self._begin_turn, step), is_only_step)
+
+    def _begin_turn(self, step: Step) -> None:
+        assert step.execution is not None, "it is in AWAITING_START"
+        if step.policy.at_most_once:
+            self._request_start(step)
+        else:
+            step.execution.permit_start()
+
+    def _request_start(self, step: Step) -> None:
         if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
             self._owner.fail(RetryableError(f"cannot run a step at most once {UNTIL_UPGRADED}"))
-            return False
+            return
         if self._starting is None:
             self._starting = {}
         self._starting[step.completion_id] = step
-        step.await_start()
         self._owner.send_frames([at_most_once.request_frame(step)])
-        return False
 
     def _withdraw_start(self, step: Step) -> None:
         if self._owner.has_withdrawals:

@@ -92,6 +92,11 @@ class DetachedSteps:
         """Whether work would be lost or repeated if the process ended now."""
         return any(step.phase is not BACKING_OFF for entry in self._entries.values() for step in entry.steps)
 
+    @property
+    def invocations(self) -> int:
+        """An upper bound of the number of invocations whose steps run in this process."""
+        return len(self.owners) + len(self._entries)
+
     def has_steps(self, invocation_id: str, created_ms: int) -> bool:
         """Return whether the invocation's next attempt would find steps here. They may not be detached yet."""
         entry = self._entries.get(invocation_id)

@@ -11,6 +11,7 @@ from holdfast._handler.pool import Pool
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.detached import DetachedSteps
 from holdfast._handler.steps.execution import Execution, GuardedExecution
+from holdfast._handler.steps.isolation import Isolation
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources
 from holdfast._handler.steps.stalls import Stalls
@@ -38,7 +39,10 @@ class StepExecutor:
         threads: WorkerThreads,
         resources: OpenResources | None = None,
         result_bytes_max: int = RESULT_BYTES_MAX,
+        serves_one_request: bool = False,
     ) -> None:
+        """``serves_one_request`` is as in `Isolation`."""
+        self.isolation = Isolation(loop, serves_one_request)
         self.result_bytes_max = result_bytes_max
         self.loop = loop
         self.threads = threads
@@ -69,6 +73,8 @@ class StepExecutor:
 
     def start(self, step: Step, holder: StepHolder, done: StepDone = Step.finish) -> None:
         """Queue an execution of the step. ``done`` must pass its outcome on to `Step.finish`."""
+        if self.isolation.lone is not None:
+            self.isolation.accompany()
         context = step.context.copy()  # A retry must not see the variables that a failed execution has set.
         if self.watch is not None:
             done = self.watch.step(step, context, done)

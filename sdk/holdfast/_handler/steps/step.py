@@ -32,7 +32,7 @@ from holdfast._handler.threads import describe
 from holdfast._values.hints import result_serde
 from holdfast._values.wire import Decode, validate_name, value_decoder
 from holdfast.context import Future, StepOptions
-from holdfast.errors import UsageError
+from holdfast.errors import TerminalError, UsageError
 from holdfast.handler import Handler, Keyed
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, When
@@ -207,6 +207,12 @@ class StepExecution(Protocol):
     def cancel(self) -> None: ...
 
 
+class StepTurn(Protocol):
+    """See `isolation.Turn`."""
+
+    def end(self, is_survived: bool) -> None: ...
+
+
 class StepHolder(Protocol):
     """The attempt to which a step in execution belongs."""
 
@@ -242,6 +248,8 @@ class Step(msgspec.Struct, eq=False):
     retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
+
+    turn: StepTurn | None = None  # until its next execution ends, if a crash could be blamed on it
 
     failures: int = 0  # number of failed executions so far
     elapsed_ms: int = 0  # from its first execution until `started_ms`
@@ -300,7 +308,11 @@ class Step(msgspec.Struct, eq=False):
         self._enter(FINISHED)
         if self.start_token and self.has_begun:
             self.start_token = 0
+        if self.turn is not None:
+            self._end_turn(is_survived=self.has_begun or self.policy.at_most_once or isinstance(error, TerminalError))
         holder, self.holder = self.holder, None
+        if self.phase is CANCELLED:
+            return  # Reporting the turn's end has ended the attempt.
         if holder is None:
             self.outcome = (value, error)
         else:
@@ -331,6 +343,13 @@ class Step(msgspec.Struct, eq=False):
             execution.cancel()
             if execution.has_begun:
                 self.start_token = 0
+        if self.turn is not None:
+            self._end_turn(is_survived=False)
+
+    def _end_turn(self, is_survived: bool) -> None:
+        turn, self.turn = self.turn, None
+        assert turn is not None
+        turn.end(is_survived or self.is_settled)
 
     # ---------------------------------------------------------------- changes within a phase
 
@@ -350,6 +369,9 @@ class Step(msgspec.Struct, eq=False):
         outcome, self.outcome = self.outcome, None
         assert outcome is not None, "it is FINISHED"
         return outcome
+
+    def take_turn(self, turn: StepTurn) -> None:
+        self.turn = turn
 
     def set_start_token(self, token: int) -> None:
         self.start_token = token

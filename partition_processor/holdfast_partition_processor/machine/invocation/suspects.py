@@ -1,0 +1,62 @@
+"""Decides which invocation pays for a crash.
+
+A *crash* is the loss of an open attempt together with its connection. The app's process may have ended, and any of the
+invocations in it may be the cause, so each becomes a *suspect*. An app runs its suspects apart from each other and
+reports which one runs (`holdfast._handler.steps.isolation`). If the attempt is lost again, the one that ran alone is
+the *culprit*::
+
+                    crash                        crash while it runs alone
+    not suspected ────────▶ suspect ◀──┐ ─────────────────────────────────────▶ culprit
+          ▲                   │  └─────┘ any other crash                           │
+          └───────────────────┴──── its steps end, or are adopted ─────────────────┘
+
+Only a culprit uses up attempts: one for each crash during which it ran, including those from before it was blamed.
+Until then a crash counts like a failure under a step's own policy, which lengthens the back-off and nothing else.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.invocation.step_failures import FAILED_STEPS_MAX
+from holdfast_partition_processor.model.command import Crash, Involvement
+from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Suspicion
+from holdfast_proto.framing import HANDLER_CODE
+
+
+def after_crash(row: Invocation, crash: Crash, now_ms: int) -> Invocation:
+    """Return the row with the crash recorded, and a culprit's earlier crashes counted as failures.
+
+    The caller counts this crash in ``retry_count``, as it does any failed attempt.
+    """
+    before = row.suspicion or Suspicion(now_ms)
+    has_run, is_unreported = crash.involvement is Involvement.RAN, crash.involvement is Involvement.UNREPORTED
+    if not crash.culprits:
+        suspicion = replace(
+            before,
+            crashes=before.crashes + (crash.involvement is not Involvement.WAITED),
+            unexplained=before.unexplained + has_run,
+            unreported=before.unreported + 1 if is_unreported else 0,
+        )
+        return replace(row, suspicion=suspicion)
+    culprits = tuple(dict.fromkeys((*before.culprits, *crash.culprits)))[-FAILED_STEPS_MAX:]
+    earlier = before.unexplained + (before.unreported if is_unreported else 0)
+    still_listed = min(earlier, row.failed_in_steps)  # A command that was stored meanwhile has reset the counts.
+    return replace(
+        row,
+        suspicion=Suspicion(before.since_ms, before.crashes + 1, culprits=culprits),
+        failed_steps=_charged(row.failed_steps, crash.culprits, earlier + 1, before.since_ms),
+        retry_count=row.retry_count + earlier - still_listed,
+        failed_in_steps=row.failed_in_steps - still_listed,
+    )
+
+
+def _charged(
+    records: tuple[FailedStep, ...], culprits: tuple[int, ...], crashes: int, since_ms: int
+) -> tuple[FailedStep, ...]:
+    by_step = {record.step: record for record in records}
+    for step in culprits:
+        if step != HANDLER_CODE:
+            record = by_step.pop(step, None) or FailedStep(step, 0, since_ms)
+            by_step[step] = replace(record, crashes=record.crashes + crashes)
+    return tuple(by_step.values())[-FAILED_STEPS_MAX:]

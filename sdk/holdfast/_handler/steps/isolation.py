@@ -1,0 +1,326 @@
+"""Runs the suspects of a crash apart from each other, so that the next crash shows which of them is the culprit.
+
+The process does this rather than a node, because it is what crashes, and it serves the partitions of all nodes. A
+suspect's replay, and then each of its steps, needs a *turn*::
+
+    IDLE ─▶ WAITING ─▶ ASKING ─▶ RUNNING ─▶ OVER
+
+    WAITING  until no other turn runs, or its patience ends
+    ASKING   it has told the node that it is about to run, and waits until the node knows
+
+Patience bounds what the loss of a machine costs, since that makes suspects of thousands of healthy invocations. It
+grows with each crash, so a culprit that shared its turn is alone at a later one. Work of others needs no turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+from collections.abc import Callable, Iterable
+from enum import IntEnum, auto
+from itertools import count
+from typing import Protocol
+from zlib import crc32
+
+from holdfast._handler.steps.step import Step
+from holdfast.errors import TerminalError
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame
+
+PATIENCE_SECONDS = 4.0
+"""After its first crash, a suspect waits for others for this to twice this time, depending on its id."""
+PATIENCE_FACTOR = 5
+PATIENCE_LEVEL_MAX = 8
+CULPRIT_LEVELS = 2
+"""A culprit is as patient as a suspect with this many more crashes."""
+CULPRIT_DELAY_SECONDS = 1.0
+"""A culprit lets this time pass first, in which the other suspects arrive at a process that has just started."""
+UNCONFIRMED_SECONDS = 0.01
+"""In request-response mode the node can't answer, so a report gets this long to leave the process."""
+
+
+class Phase(IntEnum):
+    IDLE = auto()
+    WAITING = auto()
+    ASKING = auto()
+    RUNNING = auto()
+    OVER = auto()
+
+
+class Turn:
+    """The right of one replay, or of one execution of a step, to run. Only its own methods change it."""
+
+    __slots__ = ("_begin", "_isolation", "_owner", "_step", "_timer", "number", "phase")
+
+    def __init__(self, isolation: Isolation, owner: AttemptTurns, step: Step | None) -> None:
+        self._isolation = isolation
+        self._owner = owner
+        self._step = step
+        self._begin: Callable[[], None] | None = None  # until it is RUNNING
+        self._timer: asyncio.TimerHandle | None = None  # ends WAITING, or ASKING if no answer can come
+        self.number = HANDLER_CODE if step is None else step.completion_id
+        self.phase = Phase.IDLE
+
+    def wait(self, begin: Callable[[], None], until: float) -> None:
+        self.phase, self._begin = Phase.WAITING, begin
+        self._timer = self._isolation.loop.call_at(until, self._isolation.admit, self)
+
+    def ask(self, is_alone: bool, begin: Callable[[], None] | None = None) -> None:
+        """Tell the node that it is about to run."""
+        self._stop_timer()
+        self.phase, self._begin = Phase.ASKING, begin or self._begin
+        if not self._owner.is_answered:
+            self._timer = self._isolation.loop.call_later(UNCONFIRMED_SECONDS, self.run)
+        self.report(is_alone, asks=self._owner.is_answered)
+
+    def run(self) -> None:
+        begin, self._begin, self.phase = self._begin, None, Phase.RUNNING
+        if begin is not None:
+            begin()
+
+    def report(self, is_alone: bool, asks: bool = False) -> None:
+        message = ep.Running(step=self.number, state=ep.Running.ALONE if is_alone else ep.Running.SHARED, asks=asks)
+        if (step := self._step) is not None:
+            message.name, message.has_own_limits = step.name, _has_own_limits(step)
+        self._owner.send(message)
+
+    def end(self, is_survived: bool) -> None:
+        """``is_survived`` is whether the process has outlived what the turn was for, or that is no longer needed."""
+        if self.phase is not Phase.OVER:
+            self._stop_timer()
+            has_reported, self.phase, self._begin = self.phase >= Phase.ASKING, Phase.OVER, None
+            self._owner.ended(self, has_reported, is_survived)
+            self._isolation.remove(self)
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class Isolation:
+    """The turns of one process."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, serves_one_request: bool) -> None:
+        self.loop = loop
+        self.serves_one_request = serves_one_request
+        """Whether the platform keeps invocations apart and returns only whole responses, as AWS Lambda does."""
+        self.keeps_apart = True
+        """Whether turns wait for each other. They don't in a test's engine, whose clock stops while a step runs."""
+        self.lone: Turn | None = None
+        """The turn of a step that is no suspect, until something starts beside it; see `AttemptTurns.may_begin`."""
+        self._running: set[Turn] = set()
+        self._waiting: list[tuple[tuple[int, ...], int, Turn]] = []  # a heap; it skips turns that no longer wait
+        self._arrivals = count()
+
+    def enqueue(self, turn: Turn, rank: tuple[int, ...]) -> None:
+        """Admit a waiting turn when none runs, and none of a lower ``rank`` waits."""
+        heapq.heappush(self._waiting, (rank, next(self._arrivals), turn))
+        self._admit_next()
+
+    def admit(self, turn: Turn) -> None:
+        """Let a waiting turn run, whatever else does."""
+        if len(self._running) == 1:
+            next(iter(self._running)).report(is_alone=False)
+        self._running.add(turn)
+        turn.ask(is_alone=len(self._running) == 1)
+
+    def remove(self, turn: Turn) -> None:
+        if turn is self.lone:
+            self.lone = None
+        elif turn in self._running:
+            self._running.remove(turn)
+            if len(self._running) == 1:
+                next(iter(self._running)).report(is_alone=True)
+            self._admit_next()
+
+    def accompany(self) -> None:
+        """Report that `lone` is no longer alone."""
+        lone, self.lone = self.lone, None
+        if lone is not None:
+            lone.report(is_alone=False)
+
+    def _admit_next(self) -> None:
+        while self._waiting and not self._running:
+            if (turn := heapq.heappop(self._waiting)[2]).phase is Phase.WAITING:
+                self.admit(turn)
+
+
+class TurnsOwner(Protocol):
+    """The attempt of an `AttemptTurns`."""
+
+    def send_frames(self, frames: list[bytes]) -> None: ...
+    def send_report(self, report: ep.StepReport) -> None: ...
+    def advance(self) -> None: ...
+
+
+class AttemptTurns:
+    """The turns of one attempt. It is acquitted when its replay, and the steps that were open then, have ended."""
+
+    def __init__(self, isolation: Isolation, owner: TurnsOwner, opening: ep.Open) -> None:
+        self._isolation = isolation
+        self._owner: TurnsOwner | None = owner  # None once the attempt has ended
+        self._crashes = opening.crashes
+        self._culprits = frozenset(opening.culprits)
+        self._is_single_attempt = opening.single_attempt
+        self._opened_at = isolation.loop.time()
+        self._spread = 1 + crc32(b"%d %b" % (opening.crashes, opening.invocation_id.encode())) / 2**32
+        self._turns: dict[int, Turn] = {}
+        self._answers: set[int] = set()  # those that came with the request
+        self._unproven: set[int] = {HANDLER_CODE} if opening.crashes else set()
+        self.is_answered = isolation.serves_one_request or not opening.request_response
+        """Whether the node answers a report, if need be in a further request."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return bool(self._unproven)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether its replay or one of its steps waits for other suspects."""
+        return any(turn.phase is Phase.WAITING for turn in self._turns.values())
+
+    @property
+    def awaiting_request(self) -> list[int]:
+        """The completion ids of the steps that can begin only in a further request."""
+        if not self._isolation.serves_one_request:
+            return []
+        return [number for number, turn in self._turns.items() if turn.phase is Phase.ASKING]
+
+    # ---------------------------------------------------------------- the replay
+
+    def may_replay(self) -> bool:
+        """Return whether the handler may start. If not, the attempt is advanced when it may."""
+        if HANDLER_CODE not in self._unproven or self._isolation.serves_one_request:
+            return True
+        assert self._owner is not None, "an attempt that has ended does not start its handler"
+        turn = self._turns.get(HANDLER_CODE)
+        if turn is None:
+            turn = self._turns[HANDLER_CODE] = Turn(self._isolation, self, None)
+            self._enqueue(turn, self._owner.advance)
+        return turn.phase is Phase.RUNNING
+
+    def hurry(self) -> None:
+        """Let the replay start without waiting any longer, because the attempt is to suspend."""
+        turn = self._turns.get(HANDLER_CODE)
+        if turn is not None and turn.phase is Phase.WAITING:
+            self._isolation.admit(turn)
+
+    def replayed(self, steps: Iterable[Step]) -> None:
+        """End the replay's turn. ``steps`` are those that are about to start."""
+        if HANDLER_CODE not in self._unproven:
+            return
+        for step in steps:
+            if not step.is_settled:
+                self._unproven.add(step.completion_id)
+                self._turn_of(step)
+        (self._turns.get(HANDLER_CODE) or Turn(self._isolation, self, None)).end(is_survived=True)
+
+    def acquit(self) -> None:
+        """Report that the lost attempts were not this invocation's fault."""
+        self._unproven.clear()
+        if (turn := self._turns.get(HANDLER_CODE)) is not None:
+            turn.end(is_survived=True)
+        if self._owner is not None:
+            self._owner.send_report(ep.StepReport(resumed=True))
+
+    # ---------------------------------------------------------------- steps
+
+    def exhaustion(self, step: Step, now_ms: int) -> TerminalError | None:
+        """Return the error with which a step gives up, if the crashes that it is blamed for have used up its policy."""
+        if step.completion_id not in self._culprits or not self.is_suspect or step.retry is None:
+            return None
+        if not step.retry.exhausted(step.failures, step.total_elapsed_ms(now_ms)):
+            return None
+        times = "once" if step.failures == 1 else f"{step.failures} times"
+        return TerminalError(f"step {step.name!r} failed {times}, the last time because its app crashed or was cut off")
+
+    def may_begin(self, step: Step, begin: Callable[[], None], is_only_step: bool) -> bool:
+        """Return whether a step may begin now. If not, ``begin`` is called when it may.
+
+        A step that is no suspect reports only its last permitted execution, and only as the process's only step. A
+        crash is then its fault, and the node must know that: trying it again to find out would exceed its policy.
+        """
+        isolation = self._isolation
+        if step.completion_id in self._answers:
+            self._answers.remove(step.completion_id)
+            self._turn_of(step).run()
+            return True
+        is_last = is_last_execution(step) or (self._is_single_attempt and not _has_own_limits(step))
+        if not (self.is_suspect or (is_last and (is_only_step or isolation.serves_one_request))):
+            return True
+        step.await_start()
+        turn = self._turn_of(step)
+        if isolation.serves_one_request:
+            turn.ask(is_alone=True)
+        elif self.is_suspect:
+            self._enqueue(turn, begin)
+        else:
+            isolation.lone = turn
+            turn.ask(is_alone=True, begin=begin)
+        return False
+
+    def answered(self, number: int) -> None:
+        """Handle the node's answer to a report."""
+        turn = self._turns.get(number)
+        if self._isolation.serves_one_request:
+            self._answers.add(number)
+        elif turn is not None and turn.phase is Phase.ASKING:
+            turn.run()
+
+    def _turn_of(self, step: Step) -> Turn:
+        turn = self._turns.get(step.completion_id)
+        if turn is None:
+            turn = self._turns[step.completion_id] = Turn(self._isolation, self, step)
+            step.take_turn(turn)
+        return turn
+
+    # ---------------------------------------------------------------- for its turns
+
+    def _enqueue(self, turn: Turn, begin: Callable[[], None]) -> None:
+        isolation, is_culprit = self._isolation, turn.number in self._culprits
+        level = min(self._crashes - 1 + CULPRIT_LEVELS * is_culprit, PATIENCE_LEVEL_MAX)
+        turn.wait(begin, self._opened_at + PATIENCE_SECONDS * PATIENCE_FACTOR**level * self._spread)
+        rank = (is_culprit, turn.number != HANDLER_CODE, self._crashes)  # A replay is short.
+        if not isolation.keeps_apart:
+            isolation.admit(turn)
+        elif is_culprit:
+            isolation.loop.call_later(CULPRIT_DELAY_SECONDS, isolation.enqueue, turn, rank)
+        else:
+            isolation.enqueue(turn, rank)
+        if turn.phase is Phase.WAITING:
+            self.send(ep.Running(step=turn.number))
+
+    def send(self, message: ep.Running) -> None:
+        if self._owner is not None:
+            self._owner.send_frames([encode_frame(MessageType.RUNNING, message.SerializeToString())])
+
+    def ended(self, turn: Turn, has_reported: bool, is_survived: bool) -> None:
+        self._turns.pop(turn.number, None)
+        if has_reported:
+            self.send(ep.Running(step=turn.number))
+        if is_survived and turn.number in self._unproven:
+            self._unproven.remove(turn.number)
+            if not self._unproven:
+                self.acquit()
+
+    def close(self) -> None:
+        """End with the attempt, before its steps do. A step that is detached keeps its turn."""
+        self._owner = None
+        if (turn := self._turns.get(HANDLER_CODE)) is not None:
+            turn.end(is_survived=False)
+
+
+def is_last_execution(step: Step) -> bool:
+    """Return whether the step's own policy allows no execution after the next one."""
+    limit = None if step.retry is None else step.retry.max_attempts
+    return limit is not None and step.failures + 1 >= limit and not step.policy.at_most_once
+
+
+def _has_own_limits(step: Step) -> bool:
+    """Return whether the step's own policy ends its retries. An endless one leaves crashes to the handler's policy."""
+    if step.policy.at_most_once:
+        return True
+    policy = step.retry
+    return policy is not None and (policy.max_duration is not None or (policy.max_attempts or math.inf) < math.inf)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from threading import Lock, Thread
@@ -19,7 +20,7 @@ import msgspec
 from holdfast._handler.registration import ServiceBase
 from holdfast._http.application import Application
 from holdfast._http.identity import IdentityKeys
-from holdfast._http.messages import Message
+from holdfast._http.messages import SECONDS_LEFT, Message
 from holdfast.codec import Codec
 from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX
 from holdfast.interceptor import Interceptor
@@ -50,6 +51,9 @@ def handler(
     Warm invocations share one event loop, so the resources of steps stay open between them.
     Raises DefinitionError for services that can't be served and for malformed keys.
     """
+    root = logging.getLogger()
+    if log_level is not None and root.level == logging.WARNING and "AWS_LAMBDA_LOG_LEVEL" not in os.environ:
+        root.setLevel(log_level)  # The runtime has given the root logger a handler, so it only seems configured.
     return _Function(
         Application(
             services,
@@ -101,11 +105,14 @@ class _Function:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 Thread(target=self._loop.run_forever, name="holdfast-lambda", daemon=True).start()
-        return asyncio.run_coroutine_threadsafe(self._respond(request, body), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(self._respond(request, body, context), self._loop).result()
 
-    async def _respond(self, request: _Event, body: bytes) -> dict[str, Any]:
+    async def _respond(self, request: _Event, body: bytes, context: Any) -> dict[str, Any]:
         headers = [(name.lower().encode(), value.encode()) for name, value in (request.headers or {}).items()]
-        scope = {"type": "http", "method": request.http_method, "path": request.path, "headers": headers}
+        scope: dict[str, Any] = {"type": "http", "method": request.http_method, "path": request.path}
+        scope["headers"] = headers
+        if hasattr(context, "get_remaining_time_in_millis"):
+            scope[SECONDS_LEFT] = context.get_remaining_time_in_millis() / 1000
         incoming = asyncio.Queue[Message]()
         incoming.put_nowait({"type": "http.request", "body": body})
         response = _Response(on_full=lambda: incoming.put_nowait({"type": "http.disconnect"}))

@@ -340,6 +340,10 @@ class Attempt:
         if self.phase is not ENDED:
             self._close(detach)
 
+    def cut_off_steps(self, reason: str) -> bool:
+        """See `AttemptSteps.cut_off`."""
+        return self._steps is not None and self._steps.cut_off(reason)
+
     def forget_step_failures(self) -> None:
         if self._steps is not None:
             self._steps.forget_failures()

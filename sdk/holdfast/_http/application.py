@@ -30,7 +30,16 @@ from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
 from holdfast._http.identity import IdentityKeys
-from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Scope, Send, response_body, response_start
+from holdfast._http.messages import (
+    REQUEST_SECONDS_MAX,
+    SECONDS_LEFT,
+    Receive,
+    Refused,
+    Scope,
+    Send,
+    response_body,
+    response_start,
+)
 from holdfast._process.options import concurrency_option
 from holdfast._schedule_inputs import with_encoded_inputs, with_stored_inputs
 from holdfast._sdk_logger import SdkLogger
@@ -127,7 +136,7 @@ class Application:
     async def _route(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> None:
         match scope["method"], scope["path"].split("/")[-3:]:
             case "POST", ["invoke", service, handler]:
-                await self._invoke(service, handler, headers, receive, send)
+                await self._invoke(service, handler, headers, receive, send, scope.get(SECONDS_LEFT))
             case "GET" | "POST", [*_, "discover"]:
                 self._verify(headers, "/discover")
                 is_bidirectional = self._bidirectional and scope.get("http_version") == "2"
@@ -160,7 +169,13 @@ class Application:
         await send(response_body(response.SerializeToString(), is_last=True))
 
     async def _invoke(
-        self, service: str, handler: str, headers: dict[bytes, bytes], receive: Receive, send: Send
+        self,
+        service: str,
+        handler: str,
+        headers: dict[bytes, bytes],
+        receive: Receive,
+        send: Send,
+        seconds_left: float | None,
     ) -> None:
         signed_key = self._verify(headers, f"/invoke/{service}/{handler}")
         definition = self._handlers.get((service, handler))
@@ -175,7 +190,9 @@ class Application:
         head = RequestHead(definition, is_bidirectional, _number(headers, binding.LOG_LEVEL_HEADER), signed_key)
         # Each request gets its own copy, because any node may have sent it.
         environment = self._shared_environment().for_node(suspends_eagerly=not is_bidirectional)
-        await AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max).run(receive, send)
+        await AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max).run(
+            receive, send, seconds_left
+        )
 
     def _shared_environment(self) -> AttemptEnvironment:
         """Return the environment of the running loop. Test clients may use another loop for each request."""

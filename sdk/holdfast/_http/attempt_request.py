@@ -28,11 +28,16 @@ from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send,
 from holdfast._session import CONGESTED_BYTES
 from holdfast._session_host import STEP_HEARTBEAT_SECONDS
 from holdfast.codec import CodecFailed
+from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, PROTOCOL_VERSION, MessageType, encode_frame
 from holdfast_proto.http_binding import INVOCATION_TYPE
 
+DEADLINE_MARGIN_SHARE = 0.1
+DEADLINE_MARGIN_SECONDS_MAX = 1.0
+"""Steps are stopped this long before the platform's time limit, so that the response can still be delivered."""
+OUT_OF_TIME = "its Lambda function was about to time out"
 CLOSE_SECONDS_MAX = 5.0
 """How long a bidirectional response stays open after its last frame, until the node ends the request. Hypercorn drops
 the whole connection if data arrives for a response that has ended."""
@@ -73,15 +78,24 @@ class AttemptRequest:
         self._changed = asyncio.Event()
         self._request_ended = asyncio.Event()
         self._timer = self._loop.call_later(REQUEST_SECONDS_MAX, self._time_out)
+        self._deadline: asyncio.TimerHandle | None = None
 
-    async def run(self, receive: Receive, send: Send) -> None:
-        """Run the attempt until it ends or the node disconnects. Raises Refused if no response has started."""
+    async def run(self, receive: Receive, send: Send, seconds_left: float | None = None) -> None:
+        """Run the attempt until it ends or the node disconnects. Raises Refused if no response has started.
+
+        ``seconds_left`` is the time after which the platform discards the response.
+        """
+        if seconds_left is not None:
+            margin = min(seconds_left * DEADLINE_MARGIN_SHARE, DEADLINE_MARGIN_SECONDS_MAX)
+            self._deadline = self._loop.call_later(seconds_left - margin, self._cut_off_steps, margin)
         reader = self._loop.create_task(self._read_request(receive))
         reader.add_done_callback(lambda _: self._abort())
         try:
             await self._write_response(send)
         finally:
             self._timer.cancel()
+            if self._deadline is not None:
+                self._deadline.cancel()
             self._abort()
             if not reader.cancel():
                 reader.result()  # Let the server report an unexpected exception.
@@ -174,6 +188,15 @@ class AttemptRequest:
         self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, attempt)
         if not self._has_ended:
             attempt.send_heartbeat()
+
+    def _cut_off_steps(self, margin_seconds: float) -> None:
+        if self._attempt is not None and self._attempt.cut_off_steps(OUT_OF_TIME):
+            self._deadline = self._loop.call_later(margin_seconds / 2, self._end_in_time, self._attempt)
+
+    def _end_in_time(self, attempt: Attempt) -> None:
+        """End an attempt that has further steps queued, or whose steps are slow to stop."""
+        if not self._has_ended:
+            attempt.fail(RetryableError(f"the attempt was stopped, because {OUT_OF_TIME}"))
 
     def _time_out(self) -> None:
         self._refuse(Refused(408, f"the journal did not arrive within {REQUEST_SECONDS_MAX:g} s"))

@@ -11,6 +11,8 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Header = tuple[bytes, bytes]
 
+SECONDS_LEFT = "holdfast.seconds_left"
+"""The key in a request's scope of the time after which the platform discards the response."""
 REQUEST_SECONDS_MAX = 300.0
 """Time allowed for receiving a discovery request, or the journal of an attempt."""
 

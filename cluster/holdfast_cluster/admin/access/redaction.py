@@ -114,6 +114,7 @@ _CAUSE = _any_of(
     r"its steps can't start: ",
     r"its deadline is at .*",
     r"it was stopped, and its handler has not ended yet: ",
+    rf"(?:it is a suspect after|(?:its handler|its step {_QUOTED}) is the likely cause of) .*",
     rf"its step {_QUOTED} (?:has no outcome yet|is retried after \d+ failures?(?:; it last {_FAILED})?)",
 )
 _RESULT = _any_of(

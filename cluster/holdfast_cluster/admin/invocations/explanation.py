@@ -33,11 +33,11 @@ from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
-from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Waiting
+from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Suspicion, Waiting
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
-from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 
 INVOCATIONS_MAX = 50
@@ -157,6 +157,8 @@ def causes_of(
 ) -> Iterator[Cause]:
     """Yield the reasons why an invocation waits. ``attempt`` is its current attempt, which only the leader has."""
     name = encode_invocation_id(row.id)
+    if row.suspicion is not None and row.status in (Status.BACKING_OFF, Status.PAUSED, Status.INVOKED):
+        yield from _crash_causes(row, row.suspicion, storage, attempt)
     match row.status:
         case Status.SCHEDULED:
             text = f"it is scheduled to start at {format_time(row.execute_at_ms)}"
@@ -196,6 +198,26 @@ def _cancellation_cause(row: Invocation) -> Cause:
     ):
         return Cause("it was cancelled, and its handler has gone on", row.cancelled_ms, remedy)
     return Cause("it was cancelled, and its handler has not ended yet", row.cancelled_ms, remedy)
+
+
+def _crash_causes(
+    row: Invocation, suspicion: Suspicion, storage: TableReader, attempt: Attempt | None
+) -> Iterator[Cause]:
+    crashes = "1 crash" if suspicion.crashes == 1 else f"{suspicion.crashes} crashes"
+    if not suspicion.culprits:
+        is_waiting = attempt is not None and attempt.reader is not None and attempt.reader.running == {}
+        how = "it waits while other suspects run" if is_waiting else "it is retried apart from the other suspects"
+        text = f"it is a suspect after {crashes} of its app; {how}"
+        yield Cause(text, suspicion.since_ms, "nothing to do; it uses up no attempts unless it proves to be the cause")
+        return
+    steps = open_commands(row, storage, suspicion.culprits)
+    subjects = [f"its step {step.shown.name!r}" for step in steps.values()]
+    if HANDLER_CODE in suspicion.culprits:
+        subjects.append("its handler")
+    remedy = "see the app's log and memory limit for what its input does to the process; `cancel` or `kill` ends it"
+    for subject in subjects:
+        text = f"{subject} is the likely cause of {crashes} of its app, which was lost while no other suspect ran"
+        yield Cause(text, suspicion.since_ms, remedy)
 
 
 def _lock_cause(row: Invocation, storage: TableReader) -> Cause:
@@ -287,7 +309,7 @@ def _running_causes(
         text = f"its handler runs{where}, attempt {row.attempt}"
         yield Cause(text, row.status_ms, "nothing to do; if it hangs, its abort_timeout ends the attempt")
     waits = {step.step: step for step in row.steps if step.waits_since_ms}
-    failures = {step.step: step for step in row.failed_steps}
+    failures = {step.step: step for step in row.failed_steps if step.failures}
     for number, command in awaited.items():
         if number in failures:
             yield _failed_step(row, command.shown.name, failures[number])

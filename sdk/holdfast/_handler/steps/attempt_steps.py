@@ -469,6 +469,22 @@ class AttemptSteps:
         running = [step for step in self.executing if step.phase is RUNNING and step.thread_runs]
         return sorted(running, key=_COMPLETION_ID)
 
+    def cut_off(self, reason: str) -> bool:
+        """Let the running steps time out, so that their progress and the other results can be sent. Return whether
+        they did.
+
+        A thread can be stopped only when it records progress. Any other is better ended with its process."""
+        running = [step for step in self.executing if step.phase is RUNNING]
+        threads = [_notes(step) for step in running if step.thread_runs]
+        if not running or any(notes is None or notes.progress is None for notes in threads):
+            return False
+        for notes in filter(None, threads):
+            notes.is_cut_off = True
+        for step in running:
+            assert step.execution is not None, "it is RUNNING"
+            step.execution.expire(reason)
+        return True
+
     def forget_failures(self) -> None:
         """Pass no failure counts on to the next attempt. Call this just before `close`."""
         self._backing_off.clear()

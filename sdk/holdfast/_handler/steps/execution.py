@@ -176,6 +176,9 @@ class Execution:
     def thread_runs(self) -> bool:
         return self._call is not None and not self._call.job.has_ended
 
+    def expire(self, reason: str) -> None:
+        raise AssertionError("steps that may be cut off are guarded")
+
     def start(self) -> None:
         if self._step.kind.is_async:
             self._ask()
@@ -309,6 +312,13 @@ class GuardedExecution(Execution):
     @property
     def has_timed_out(self) -> bool:
         return self._timeout.expired()
+
+    def expire(self, reason: str) -> None:
+        if self._task is not None and not self._task.done() and not self._timeout.expired():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._reason = f"was stopped, because {reason}"
+            self._timeout.reschedule(self._facilities.loop.time())
 
     def start(self) -> None:
         self._run_task(self._within_limit(monotonic()))

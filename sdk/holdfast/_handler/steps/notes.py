@@ -17,3 +17,4 @@ class StepNotes:
     details: dict[str, pb.Attribute] = field(default_factory=dict[str, pb.Attribute])
     weight: int | None = None  # the weight that it has actually used
     progress: bytes | None = None
+    is_cut_off: bool = False  # its request has ended without it, so its thread must stop

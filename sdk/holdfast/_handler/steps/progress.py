@@ -49,10 +49,12 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
     if len(content) > PROGRESS_BYTES_MAX:
         message = f"the progress of a step has {len(content):,} bytes, the limit is {PROGRESS_BYTES_MAX:,}"
         raise TerminalError(f"{message}: store it elsewhere, and record a reference", code=413)
+    notes = notes_of(invocation, step)
     if step_cancelled():
+        if notes.is_cut_off:  # Lambda thaws this thread with the next request, which continues the same work.
+            raise TimeoutError("the step was stopped before its function's time-out, and continues in another request")
         return _Stored(None)
     note_progress()
-    notes = notes_of(invocation, step)
     notes.progress = content  # Before the attempt is read: one that adopts the step from now on sends this value.
     attempt = invocation.active_attempt
     sender = None if attempt is None else attempt.progress_sender()

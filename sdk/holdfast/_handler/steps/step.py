@@ -200,6 +200,10 @@ class StepExecution(Protocol):
         """Let a step in AWAITING_START begin."""
         ...
 
+    def expire(self, reason: str) -> None:
+        """Let a RUNNING step time out now. This is only for a process that serves one request at a time."""
+        ...
+
     def refuse_start(self, error: BaseException) -> None:
         """Finish a step in AWAITING_START with this error."""
         ...

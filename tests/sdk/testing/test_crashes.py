@@ -1,0 +1,197 @@
+"""Who uses up attempts when an app crashes, and how its suspects are kept apart."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from holdfast import Context, RetryPolicy, Service, TerminalError
+from holdfast._handler.steps import isolation
+from holdfast.testing import Engine
+from holdfast_cluster.admin.invocations.explanation import causes_of
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.invocation import Status
+from tests.sdk.testing.step_tools import pass_time, row_of
+from tests.waiting import until
+
+TICKS = 30
+"""The loop iterations after which a poison input crashes the app. A healthy job takes twice as many."""
+
+
+class Jobs:
+    """A service whose step crashes the app if its input starts with "poison"."""
+
+    def __init__(self, step: RetryPolicy | None = None, **options) -> None:
+        self.begun = Counter[str]()
+        self.service = Service("jobs")
+
+        async def outcome_of(ctx: Context, name: str) -> str:
+            try:
+                return await ctx.step(retry=step, name="convert")(self.convert, name)
+            except TerminalError as error:
+                return str(error)
+
+        @self.service.handler(**options)
+        async def run(ctx: Context, name: str) -> str:
+            return await outcome_of(ctx, name)
+
+        @self.service.handler(**options)
+        async def fan_out(ctx: Context, names: list[str]) -> list[str]:
+            return await asyncio.gather(*(outcome_of(ctx, name) for name in names))
+
+        @self.service.handler
+        async def batch(ctx: Context, names: list[str]) -> list[str]:
+            async def outcome(name: str) -> str:
+                try:
+                    return await ctx.call(run, name)
+                except TerminalError:
+                    return "killed"
+
+            return await asyncio.gather(*map(outcome, names))
+
+        self.run, self.fan_out, self.batch = run, fan_out, batch
+
+    async def convert(self, name: str) -> str:
+        self.begun[name] += 1
+        for tick in range(2 * TICKS):
+            if tick == TICKS and name.startswith("poison"):
+                self.engine._driver.app.crash()
+            await asyncio.sleep(0)
+        return "done"
+
+    async def __aenter__(self) -> Engine:
+        self.engine = await Engine([self.service], replay="never").__aenter__()
+        self.engine._driver.app.steps.isolation.keeps_apart = True
+        return self.engine
+
+    async def __aexit__(self, *error) -> None:
+        await self.engine.__aexit__(*error)
+
+
+@pytest.fixture(autouse=True)
+def no_real_delays(monkeypatch):
+    monkeypatch.setattr(isolation, "CULPRIT_DELAY_SECONDS", 0)
+    monkeypatch.setattr(isolation, "PATIENCE_SECONDS", 600)
+
+
+def why(engine: Engine, invocation_id: str) -> str:
+    row, storage = row_of(engine, invocation_id), engine._driver.node.storage
+    return "\n".join(cause.text for cause in causes_of(row, storage, None, lambda _: None, is_leading=False))
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 3, 6])
+async def test_a_step_that_crashes_its_app_gives_up_after_its_own_attempts(max_attempts) -> None:
+    jobs = Jobs(RetryPolicy(max_attempts=max_attempts), retry=RetryPolicy(max_attempts=2))
+    async with jobs as engine:
+        assert "crashed" in await engine.call(jobs.run, "poison")
+    assert jobs.begun == {"poison": max_attempts}
+
+
+async def test_crashes_end_with_the_duration_of_a_steps_policy() -> None:
+    jobs = Jobs(RetryPolicy(max_duration=30))
+    async with jobs as engine:
+        assert "crashed" in await engine.call(jobs.run, "poison")
+    assert 2 < jobs.begun["poison"] < 10
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 4])
+@pytest.mark.parametrize("step", [None, RetryPolicy(max_attempts=float("inf"))])
+async def test_without_limits_of_the_step_the_handlers_policy_ends_the_crashes(max_attempts, step) -> None:
+    jobs = Jobs(step, retry=RetryPolicy(max_attempts=max_attempts))
+    async with jobs as engine:
+        handle = await engine.send(jobs.run, "poison")
+        await engine.advance(3_600)
+        assert (row_of(engine, handle.id).status, jobs.begun["poison"]) == (Status.PAUSED, max_attempts)
+        assert "its step 'convert' is the likely cause" in why(engine, handle.id)
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 4])
+@pytest.mark.parametrize("names", [["poison", "a", "b", "c"], ["a", "poison", "b", "poison2", "c"]])
+async def test_poison_inputs_get_no_healthy_job_killed(max_attempts, names) -> None:
+    jobs = Jobs(retry=RetryPolicy(max_attempts=max_attempts), on_max_attempts="kill")
+    async with jobs as engine:
+        results = await engine.call(jobs.batch, names)
+    assert results == ["killed" if name.startswith("poison") else "done" for name in names]
+    assert jobs.begun["poison"] == max(2, max_attempts)
+
+
+@pytest.mark.parametrize("handler", ["batch", "fan_out"])
+@pytest.mark.parametrize("max_attempts", [1, 2, 3])
+async def test_only_the_step_that_crashes_gives_up(handler, max_attempts) -> None:
+    jobs = Jobs(RetryPolicy(max_attempts=max_attempts))
+    async with jobs as engine:
+        results = await engine.call(getattr(jobs, handler), ["a", "poison", "b"])
+    assert [result == "done" for result in results] == [True, False, True]
+    assert jobs.begun["poison"] == max(2, max_attempts)
+
+
+async def test_the_count_of_crashes_outlives_the_leader() -> None:
+    jobs = Jobs(RetryPolicy(max_attempts=3))
+    async with jobs as engine:
+        handle = await engine.send(jobs.run, "poison")
+        while jobs.begun["poison"] < 3:
+            await until(lambda: row_of(engine, handle.id).status is Status.BACKING_OFF)
+            assert "suspect" in why(engine, handle.id)
+            await engine.crash("node")
+            await pass_time(
+                engine, (row_of(engine, handle.id).next_retry_ms - engine._driver.clock.now_ms()) / 1000 + 0.01
+            )
+        assert "failed 3 times" in await handle.result()
+    assert jobs.begun == {"poison": 3}
+
+
+async def test_a_handler_whose_own_code_crashes_is_blamed_and_its_neighbours_are_not() -> None:
+    jobs, replays = Jobs(retry=RetryPolicy(max_attempts=1), on_max_attempts="kill"), []
+
+    @jobs.service.handler(retry=RetryPolicy(max_attempts=3))
+    async def parse(ctx: Context) -> None:
+        replays.append(1)
+        served = engine._driver.app._served.values()
+        for each in served:
+            each.session.take = lambda: None  # Nothing leaves the process any more.
+        loop.call_soon(engine._driver.app.crash)
+
+    loop = asyncio.get_running_loop()
+    async with jobs as engine:
+        healthy = await engine.send(jobs.run, "a")
+        await until(lambda: jobs.begun["a"])
+        handle = await engine.send(parse)
+        await engine.advance(3_600)
+        assert (row_of(engine, handle.id).status, len(replays)) == (Status.PAUSED, 3)
+        assert "its handler is the likely cause of 3 crashes" in why(engine, handle.id)
+        assert await healthy.result() == "done"
+
+
+async def test_after_the_loss_of_a_machine_long_steps_do_not_wait_for_each_other_for_long(monkeypatch) -> None:
+    monkeypatch.setattr(isolation, "PATIENCE_SECONDS", 0.02)
+    jobs, go = Jobs(RetryPolicy(max_attempts=1)), asyncio.Event()
+
+    async def convert(name: str) -> str:
+        jobs.begun[name] += 1
+        await go.wait()
+        return "done"
+
+    jobs.convert = convert
+    async with jobs as engine:
+        handles = [await engine.send(jobs.run, str(number)) for number in range(30)]
+        for runs in (1, 2):
+            await until(lambda runs=runs: jobs.begun.total() == 30 * runs)
+            await pass_time(engine, 0)
+            await engine.crash()
+            await pass_time(engine, 10)
+        await until(lambda: jobs.begun.total() == 90)
+        go.set()
+        assert [await handle.result() for handle in handles] == ["done"] * 30
+        assert not any(row_of(engine, handle.id).suspicion for handle in handles)
+
+
+async def test_until_all_nodes_are_upgraded_each_crash_uses_an_attempt(monkeypatch) -> None:
+    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] * (needed > 3))
+    jobs = Jobs(retry=RetryPolicy(max_attempts=2))
+    async with jobs as engine:
+        handle = await engine.send(jobs.run, "poison")
+        await engine.advance(3_600)
+        row = row_of(engine, handle.id)
+        assert (row.status, row.suspicion, jobs.begun["poison"]) == (Status.PAUSED, None, 2)

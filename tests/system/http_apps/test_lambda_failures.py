@@ -1,0 +1,211 @@
+"""Steps on AWS Lambda whose function times out, or whose Invoke is lost or throttled. A mock serves the Invoke API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+import time
+from base64 import b64decode
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from holdfast import (
+    Context,
+    OutcomeUnknown,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    aws_lambda,
+    last_progress,
+    record_progress,
+)
+from holdfast_proto.framing import MessageType, split_frames
+from tests.cluster.real_node import start_node
+from tests.system.restate.test_official_sdks import AWS
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+ARN = "arn:aws:lambda:eu-central-1:123456789012:function:shop:1"
+TIMED_OUT = 200, {"errorType": "Sandbox.Timedout", "errorMessage": "Task timed out after 3.00 seconds"}
+QUICK = {"initial_interval": 0.01}
+shop = Service("shop", retry=RetryPolicy(**QUICK))
+effects: list[object] = []
+
+
+def mail() -> None:
+    effects.append("mail")
+
+
+@shop.handler
+async def remind(ctx: Context, max_attempts: int) -> str:
+    try:
+        await ctx.step(retry=RetryPolicy(max_attempts=max_attempts))(mail)
+    except TerminalError:
+        return "gave up"
+    return "sent"
+
+
+@shop.handler
+async def pay(ctx: Context) -> str:
+    try:
+        await ctx.step(at_most_once=True)(mail)
+    except OutcomeUnknown:
+        return "unknown"
+    return "paid"
+
+
+async def export_async() -> None:
+    page = last_progress(int, 0)
+    effects.append(page)
+    await record_progress(page + 1)
+    if page < 2:
+        await asyncio.Event().wait()
+
+
+def export_in_thread() -> None:
+    page = last_progress(int, 0)
+    effects.append(page)
+    record_progress(page + 1)
+    while page < 2:  # Only the error of record_progress ends this thread.
+        time.sleep(0.01)
+        record_progress(page + 1)
+
+
+@shop.handler
+async def export(ctx: Context, in_thread: bool) -> None:
+    await ctx.run(export_in_thread if in_thread else export_async)
+
+
+@shop.handler
+async def hoard(ctx: Context) -> None:
+    for _ in range(3):
+        await ctx.run(lambda: "x" * 2_000_000, name="load")
+
+
+class Platform:
+    """Lambda's side. ``fault`` gets a request's frame types and a function that serves it; it returns the status and
+    the body of Invoke's response, or None to drop the connection."""
+
+    def __init__(self) -> None:
+        self.function = aws_lambda.handler([shop], log_level=None)
+        self.reset()
+
+    def reset(self) -> None:
+        self.fault, self.remaining_ms = lambda codes, serve: serve(), 60_000
+
+    def get_remaining_time_in_millis(self) -> int:
+        return self.remaining_ms
+
+    def invoke(self, event):
+        is_attempt = "/invoke/" in event["path"]
+        codes = [code for code, _, _ in split_frames(b64decode(event["body"]))] if is_attempt else []
+        return self.fault(codes, lambda: (200, self.function(event, self)))
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    platform = Platform()
+
+    class Invoke(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_POST(self):
+            answer = platform.invoke(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+            if answer is None:
+                self.close_connection = True
+                return
+            body = json.dumps(answer[1]).encode()
+            self.send_response(answer[0])
+            if answer is TIMED_OUT:
+                self.send_header("x-amz-function-error", "Unhandled")
+            self.send_header("content-length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Invoke) as server, pytest.MonkeyPatch.context() as patch:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        for name, value in (AWS | {"AWS_ENDPOINT_URL_LAMBDA": url, "AWS_EC2_METADATA_DISABLED": "true"}).items():
+            patch.setenv(name, value)
+        node = start_node(tmp_path_factory.mktemp("lambda"))
+        try:
+            node.done("deployments", "register", ARN)
+            yield node, platform
+        finally:
+            node.process.stop()
+            server.shutdown()
+    assert "Traceback" not in node.process.log.read_text()
+
+
+@pytest.fixture
+def node(deployed):
+    effects.clear()
+    deployed[1].reset()
+    return deployed[0]
+
+
+@pytest.fixture
+def platform(deployed, node):
+    return deployed[1]
+
+
+def after_each_effect(outcome):
+    def fault(codes, serve):
+        before, answer = len(effects), serve()
+        return answer if len(effects) == before else outcome
+
+    return fault
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 3])
+def test_time_outs_use_up_the_attempts_of_a_step(node, platform, max_attempts):
+    platform.fault = after_each_effect(TIMED_OUT)
+    assert node.done("call", "shop/remind", str(max_attempts)) == '"gave up"'
+    assert len(effects) == max_attempts
+
+
+def test_a_time_out_before_the_step_has_begun_does_not_end_it(node, platform):
+    outcomes = [TIMED_OUT, TIMED_OUT]
+    platform.fault = lambda codes, serve: outcomes.pop() if outcomes else serve()
+    assert node.done("call", "shop/remind", "1") == '"sent"'
+
+
+def test_a_step_that_runs_at_most_once_is_not_repeated_when_its_connection_drops(node, platform):
+    platform.fault = after_each_effect(None)
+    assert (node.done("call", "shop/pay"), effects) == ('"unknown"', ["mail"])
+
+
+def test_a_step_that_runs_at_most_once_still_runs_after_its_request_was_throttled(node, platform):
+    outcomes = [(429, {"message": "Rate Exceeded."})]
+    platform.fault = lambda codes, serve: outcomes.pop() if outcomes and MessageType.STEP_START in codes else serve()
+    assert (node.done("call", "shop/pay"), effects, outcomes) == ('"paid"', ["mail"], [])
+
+
+@pytest.mark.parametrize("in_thread", ["false", "true"])
+def test_progress_survives_the_functions_time_limit(node, platform, in_thread):
+    platform.remaining_ms = 1_000
+    node.done("call", "shop/export", in_thread)
+    assert effects == [0, 1, 2]
+
+
+def test_a_journal_above_lambdas_limit_pauses_at_once(node):
+    invocation = node.done("send", "shop/hoard")
+    text = eventually(lambda: "paused" in (why := node.done("invocations", "why", invocation)) and why, "it is paused")
+    assert "Lambda's limit is" in text
+    assert "times in a row" not in text
+
+
+@pytest.mark.parametrize(("configured", "level"), [(None, logging.INFO), ("WARN", logging.WARNING)])
+def test_the_log_level_applies_although_the_runtime_has_installed_a_handler(monkeypatch, configured, level):
+    root = logging.RootLogger(logging.WARNING)
+    root.addHandler(logging.NullHandler())
+    if configured:
+        monkeypatch.setenv("AWS_LAMBDA_LOG_LEVEL", configured)
+    with monkeypatch.context() as patch:
+        patch.setattr(logging, "root", root)
+        aws_lambda.handler([shop])
+    assert root.level == level

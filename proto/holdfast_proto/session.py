@@ -342,6 +342,8 @@ class Session(Flow):
         """The name from the peer's Hello, for log messages."""
         self.ready = False
         """Whether the peer's Hello has arrived."""
+        self.streams_lost = 0
+        """The number of streams that were open when the session failed."""
         self.violations = 0
         """The number of streams that were reset because the peer broke the protocol. The owner may lower it."""
         self.peer_is_draining = False
@@ -448,6 +450,7 @@ class Session(Flow):
     def fail(self, code: int, message: str) -> None:
         """Report the loss of the session to all its streams."""
         streams, self.streams = self.streams, {}
+        self.streams_lost = len(streams)
         for stream in streams.values():
             stream.user.lost(code, message)
 

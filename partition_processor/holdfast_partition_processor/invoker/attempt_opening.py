@@ -209,6 +209,7 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
     if row.suspicion is not None:
         opening.crashes = row.suspicion.crashes
         opening.culprits.extend(row.suspicion.culprits)
+    if row.suspicion is not None and not row.suspicion.was_only_attempt:
         opening.failed_steps.add(step=0)  # Only the culprits, which are listed above, are charged for crashes.
     elif row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
         reported = max(failed.failures for failed in row.failed_steps)

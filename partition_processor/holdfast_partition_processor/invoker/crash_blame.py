@@ -26,7 +26,9 @@ def as_crash(failed: Failed, reader: FrameReader) -> Failed:
     alone = [each for each in (running or {}).values() if each.state == ep.Running.ALONE]
     if not alone:
         involvement = Involvement.RAN if running or suspicion is None else Involvement.WAITED
-        return replace(failed, crash=Crash(involvement), limited=False)
+        session = reader.stream.session
+        was_only_attempt = session is not None and session.streams_lost == 1 and suspicion is None
+        return replace(failed, crash=Crash(involvement, was_only_attempt=was_only_attempt), limited=False)
     name = alone[0].name
     subject = "its handler" if alone[0].step == HANDLER_CODE else f"its step {name!r}"
     message = f"the app crashed or was cut off while {subject} ran: {failed.failure.message}"

@@ -8,7 +8,6 @@ from collections import Counter
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, TerminalError
-from holdfast._handler.steps import isolation
 from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.explanation import causes_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -70,12 +69,6 @@ class Jobs:
         await self.engine.__aexit__(*error)
 
 
-@pytest.fixture(autouse=True)
-def no_real_delays(monkeypatch):
-    monkeypatch.setattr(isolation, "CULPRIT_DELAY_SECONDS", 0)
-    monkeypatch.setattr(isolation, "PATIENCE_SECONDS", 600)
-
-
 def why(engine: Engine, invocation_id: str) -> str:
     row, storage = row_of(engine, invocation_id), engine._driver.node.storage
     return "\n".join(cause.text for cause in causes_of(row, storage, None, lambda _: None, is_leading=False))
@@ -135,9 +128,9 @@ async def test_the_count_of_crashes_outlives_the_leader() -> None:
             await until(lambda: row_of(engine, handle.id).status is Status.BACKING_OFF)
             assert "suspect" in why(engine, handle.id)
             await engine.crash("node")
-            await pass_time(
-                engine, (row_of(engine, handle.id).next_retry_ms - engine._driver.clock.now_ms()) / 1000 + 0.01
-            )
+            before = jobs.begun["poison"]
+            while jobs.begun["poison"] == before:
+                await pass_time(engine, 0.5)
         assert "failed 3 times" in await handle.result()
     assert jobs.begun == {"poison": 3}
 
@@ -158,14 +151,14 @@ async def test_a_handler_whose_own_code_crashes_is_blamed_and_its_neighbours_are
         healthy = await engine.send(jobs.run, "a")
         await until(lambda: jobs.begun["a"])
         handle = await engine.send(parse)
-        await engine.advance(3_600)
+        for _ in range(60):  # In small steps, because the crash follows the handler by one iteration of the loop.
+            await pass_time(engine, 0.5)
         assert (row_of(engine, handle.id).status, len(replays)) == (Status.PAUSED, 3)
         assert "its handler is the likely cause of 3 crashes" in why(engine, handle.id)
         assert await healthy.result() == "done"
 
 
-async def test_after_the_loss_of_a_machine_long_steps_do_not_wait_for_each_other_for_long(monkeypatch) -> None:
-    monkeypatch.setattr(isolation, "PATIENCE_SECONDS", 0.02)
+async def test_after_the_loss_of_a_machine_long_steps_do_not_wait_for_each_other_for_long() -> None:
     jobs, go = Jobs(RetryPolicy(max_attempts=1)), asyncio.Event()
 
     async def convert(name: str) -> str:
@@ -176,12 +169,13 @@ async def test_after_the_loss_of_a_machine_long_steps_do_not_wait_for_each_other
     jobs.convert = convert
     async with jobs as engine:
         handles = [await engine.send(jobs.run, str(number)) for number in range(30)]
-        for runs in (1, 2):
-            await until(lambda runs=runs: jobs.begun.total() == 30 * runs)
-            await pass_time(engine, 0)
+        await until(lambda: jobs.begun.total() == 30)
+        for crashes, apart_seconds, all_seconds in ((1, 3, 7), (2, 15, 35)):
             await engine.crash()
-            await pass_time(engine, 10)
-        await until(lambda: jobs.begun.total() == 90)
+            await pass_time(engine, apart_seconds)
+            assert jobs.begun.total() == 30 * crashes + 1
+            await pass_time(engine, all_seconds)
+            assert jobs.begun.total() == 30 * (crashes + 1)
         go.set()
         assert [await handle.result() for handle in handles] == ["done"] * 30
         assert not any(row_of(engine, handle.id).suspicion for handle in handles)

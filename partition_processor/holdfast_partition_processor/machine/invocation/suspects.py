@@ -37,6 +37,7 @@ def after_crash(row: Invocation, crash: Crash, now_ms: int) -> Invocation:
             crashes=before.crashes + (crash.involvement is not Involvement.WAITED),
             unexplained=before.unexplained + has_run,
             unreported=before.unreported + 1 if is_unreported else 0,
+            was_only_attempt=crash.was_only_attempt,
         )
         return replace(row, suspicion=suspicion)
     culprits = tuple(dict.fromkeys((*before.culprits, *crash.culprits)))[-FAILED_STEPS_MAX:]
@@ -45,18 +46,20 @@ def after_crash(row: Invocation, crash: Crash, now_ms: int) -> Invocation:
     return replace(
         row,
         suspicion=Suspicion(before.since_ms, before.crashes + 1, culprits=culprits),
-        failed_steps=_charged(row.failed_steps, crash.culprits, earlier + 1, before.since_ms),
+        failed_steps=_charged(row.failed_steps, before, crash.culprits, earlier),
         retry_count=row.retry_count + earlier - still_listed,
         failed_in_steps=row.failed_in_steps - still_listed,
     )
 
 
 def _charged(
-    records: tuple[FailedStep, ...], culprits: tuple[int, ...], crashes: int, since_ms: int
+    records: tuple[FailedStep, ...], before: Suspicion, culprits: tuple[int, ...], earlier: int
 ) -> tuple[FailedStep, ...]:
     by_step = {record.step: record for record in records}
     for step in culprits:
         if step != HANDLER_CODE:
-            record = by_step.pop(step, None) or FailedStep(step, 0, since_ms)
-            by_step[step] = replace(record, crashes=record.crashes + crashes)
+            record = by_step.pop(step, None) or FailedStep(step, 0, before.since_ms)
+            # Before its first blame, the record may have counted the first crash; see `Crash.was_only_attempt`.
+            crashes = record.crashes + earlier if step in before.culprits else max(record.crashes, earlier)
+            by_step[step] = replace(record, crashes=crashes + 1)
     return tuple(by_step.values())[-FAILED_STEPS_MAX:]

@@ -238,7 +238,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     match command.then:
         case c.Retry(at_ms=at_ms):
             reached, limited, detached = command.reached, command.limited, command.detached
-            if reached and update.row.failed_steps and command.crash is None:
+            if reached and update.row.failed_steps and (command.crash is None or command.crash.was_only_attempt):
                 step_failures.count_crash(context, update, command.waiting_steps)
             lifecycle.back_off(context, update, last, at_ms, reached=reached, limited=limited, detached=detached)
         case c.Pause():

@@ -42,7 +42,7 @@ class StepExecutor:
         serves_one_request: bool = False,
     ) -> None:
         """``serves_one_request`` is as in `Isolation`."""
-        self.isolation = Isolation(loop, serves_one_request)
+        self.isolation = Isolation(self, serves_one_request)
         self._unguarded = GuardedExecution if serves_one_request else Execution  # The request has a time limit.
         self.result_bytes_max = result_bytes_max
         self.loop = loop

@@ -14,30 +14,35 @@ grows with each crash, so a culprit that shared its turn is alone at a later one
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 import math
 from collections.abc import Callable, Iterable
 from enum import IntEnum, auto
+from functools import partial
 from itertools import count
 from typing import Protocol
 from zlib import crc32
 
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import Cancellable, Step
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame
 
-PATIENCE_SECONDS = 4.0
+PATIENCE_MS = 4_000
 """After its first crash, a suspect waits for others for this to twice this time, depending on its id."""
 PATIENCE_FACTOR = 5
 PATIENCE_LEVEL_MAX = 8
 CULPRIT_LEVELS = 2
 """A culprit is as patient as a suspect with this many more crashes."""
-CULPRIT_DELAY_SECONDS = 1.0
+CULPRIT_DELAY_MS = 1_000
 """A culprit lets this time pass first, in which the other suspects arrive at a process that has just started."""
-UNCONFIRMED_SECONDS = 0.01
+UNCONFIRMED_MS = 10
 """In request-response mode the node can't answer, so a report gets this long to leave the process."""
+
+
+class Clock(Protocol):
+    def now_ms(self) -> int: ...
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable: ...
 
 
 class Phase(IntEnum):
@@ -58,20 +63,20 @@ class Turn:
         self._owner = owner
         self._step = step
         self._begin: Callable[[], None] | None = None  # until it is RUNNING
-        self._timer: asyncio.TimerHandle | None = None  # ends WAITING, or ASKING if no answer can come
+        self._timer: Cancellable | None = None  # ends WAITING, or ASKING if no answer can come
         self.number = HANDLER_CODE if step is None else step.completion_id
         self.phase = Phase.IDLE
 
-    def wait(self, begin: Callable[[], None], until: float) -> None:
+    def wait(self, begin: Callable[[], None], patience_ms: int) -> None:
         self.phase, self._begin = Phase.WAITING, begin
-        self._timer = self._isolation.loop.call_at(until, self._isolation.admit, self)
+        self._timer = self._isolation.clock.call_later(patience_ms, partial(self._isolation.admit, self))
 
     def ask(self, is_alone: bool, begin: Callable[[], None] | None = None) -> None:
         """Tell the node that it is about to run."""
         self._stop_timer()
         self.phase, self._begin = Phase.ASKING, begin or self._begin
         if not self._owner.is_answered:
-            self._timer = self._isolation.loop.call_later(UNCONFIRMED_SECONDS, self.run)
+            self._timer = self._isolation.clock.call_later(UNCONFIRMED_MS, self.run)
         self.report(is_alone, asks=self._owner.is_answered)
 
     def run(self) -> None:
@@ -102,8 +107,8 @@ class Turn:
 class Isolation:
     """The turns of one process."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, serves_one_request: bool) -> None:
-        self.loop = loop
+    def __init__(self, clock: Clock, serves_one_request: bool) -> None:
+        self.clock = clock
         self.serves_one_request = serves_one_request
         """Whether the platform keeps invocations apart and returns only whole responses, as AWS Lambda does."""
         self.keeps_apart = True
@@ -164,7 +169,7 @@ class AttemptTurns:
         self._crashes = opening.crashes
         self._culprits = frozenset(opening.culprits)
         self._is_single_attempt = opening.single_attempt
-        self._opened_at = isolation.loop.time()
+        self._opened_ms = isolation.clock.now_ms()
         self._spread = 1 + crc32(b"%d %b" % (opening.crashes, opening.invocation_id.encode())) / 2**32
         self._turns: dict[int, Turn] = {}
         self._answers: set[int] = set()  # those that came with the request
@@ -281,12 +286,13 @@ class AttemptTurns:
     def _enqueue(self, turn: Turn, begin: Callable[[], None]) -> None:
         isolation, is_culprit = self._isolation, turn.number in self._culprits
         level = min(self._crashes - 1 + CULPRIT_LEVELS * is_culprit, PATIENCE_LEVEL_MAX)
-        turn.wait(begin, self._opened_at + PATIENCE_SECONDS * PATIENCE_FACTOR**level * self._spread)
+        until_ms = self._opened_ms + int(PATIENCE_MS * PATIENCE_FACTOR**level * self._spread)
+        turn.wait(begin, max(0, until_ms - isolation.clock.now_ms()))
         rank = (is_culprit, turn.number != HANDLER_CODE, self._crashes)  # A replay is short.
         if not isolation.keeps_apart:
             isolation.admit(turn)
         elif is_culprit:
-            isolation.loop.call_later(CULPRIT_DELAY_SECONDS, isolation.enqueue, turn, rank)
+            isolation.clock.call_later(CULPRIT_DELAY_MS, partial(isolation.enqueue, turn, rank))
         else:
             isolation.enqueue(turn, rank)
         if turn.phase is Phase.WAITING:

@@ -687,7 +687,6 @@ class Open(_message.Message):
     STEP_PROGRESS_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
     CULPRITS_FIELD_NUMBER: _builtins.int
-    SINGLE_ATTEMPT_FIELD_NUMBER: _builtins.int
     MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
     ON_MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
     REQUEST_RESPONSE_FIELD_NUMBER: _builtins.int
@@ -733,11 +732,9 @@ class Open(_message.Message):
     """the node accepts StepReport; false until all nodes can store it"""
     crashes: _builtins.int
     """If not 0, the invocation is a suspect: this many of its attempts were lost while it may have run. See Running."""
-    single_attempt: _builtins.bool
-    """the handler's policy allows no retry, so each step's execution is its last"""
     max_attempts: _builtins.int
     """The handler's retry policy, unless it pauses. Under FAIL, a step without limits of its own must propose its failure
-    after this many executions.
+    after this many executions. A max_attempts of 1 is sent under any policy, since each execution is then the last.
     """
     on_max_attempts: Global___OnMaxAttempts.ValueType
     request_response: _builtins.bool
@@ -797,7 +794,6 @@ class Open(_message.Message):
         step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
         crashes: _builtins.int = ...,
         culprits: _abc.Iterable[_builtins.int] | None = ...,
-        single_attempt: _builtins.bool = ...,
         max_attempts: _builtins.int = ...,
         on_max_attempts: Global___OnMaxAttempts.ValueType = ...,
         request_response: _builtins.bool = ...,
@@ -807,7 +803,7 @@ class Open(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "single_attempt", b"single_attempt", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -153,6 +153,8 @@ class Opener:
         if attempt.resolved is not None and (settings := attempt.resolved.settings).retry_on_max_attempts != "pause":
             opening.max_attempts = settings.retry_max_attempts
             opening.on_max_attempts = ep.FAIL if settings.retry_on_max_attempts == "fail" else ep.KILL
+        elif attempt.resolved is not None and attempt.resolved.settings.retry_max_attempts == 1:
+            opening.max_attempts = 1
         if row.has_step_records:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
         if stream.defers_input:
@@ -160,8 +162,6 @@ class Opener:
             opening.continued = attempt.activity > 0
         if attempt.is_invited:
             opening.invited = True
-        if attempt.resolved is not None and attempt.resolved.settings.retry_max_attempts == 1:
-            opening.single_attempt = True
         if predecessor:
             opening.predecessor = predecessor
         if trace is not None:

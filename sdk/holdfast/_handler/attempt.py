@@ -204,7 +204,7 @@ class Attempt:
         environment.clock.observe(opening.node_time_ms)
         if environment.steps.isolation.lone is not None:
             environment.steps.isolation.accompany()
-        if opening.crashes or opening.single_attempt:
+        if opening.crashes or opening.max_attempts == 1:
             self.create_turns()
 
     # ---------------------------------------------------------------- from the node

@@ -168,7 +168,7 @@ class AttemptTurns:
         self._owner: TurnsOwner | None = owner  # None once the attempt has ended
         self._crashes = opening.crashes
         self._culprits = frozenset(opening.culprits)
-        self._is_single_attempt = opening.single_attempt
+        self._is_single_attempt = opening.max_attempts == 1
         self._opened_ms = isolation.clock.now_ms()
         self._spread = 1 + crc32(b"%d %b" % (opening.crashes, opening.invocation_id.encode())) / 2**32
         self._turns: dict[int, Turn] = {}

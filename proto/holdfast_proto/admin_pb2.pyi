@@ -392,6 +392,7 @@ class ListWorkersResponse(_message.Message):
 
     VERSIONS_FIELD_NUMBER: _builtins.int
     SILENT_NODES_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkerVersion]:
         """Oldest first."""
@@ -400,19 +401,77 @@ class ListWorkersResponse(_message.Message):
     def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that did not report their workers."""
 
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___Queue]:
+        """Also those of endpoints that are not workers."""
+
     def __init__(
         self,
         *,
         versions: _abc.Iterable[Global___WorkerVersion] | None = ...,
         silent_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        queues: _abc.Iterable[Global___Queue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["silent_nodes", b"silent_nodes", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues", "silent_nodes", b"silent_nodes", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListWorkersResponse: _TypeAlias = ListWorkersResponse  # noqa: Y015
+
+@_typing.final
+class Queue(_message.Message):
+    """The invocations of one service that are ready to run at one deployment, and wait for capacity. It is never empty."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    OLDEST_AT_MS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    FREE_CAPACITY_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    deployment_id: _builtins.str
+    version: _builtins.str
+    """The version of the deployment's workers, or else its address."""
+    length: _builtins.int
+    oldest_at_ms: _builtins.int
+    """Since when the oldest is ready."""
+    reason: _builtins.str
+    """What the oldest waits for, human-readable."""
+    capacity: _builtins.int
+    """Of all processes of the deployment; absent if they report none. See Worker."""
+    free_capacity: _builtins.int
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        deployment_id: _builtins.str = ...,
+        version: _builtins.str = ...,
+        length: _builtins.int = ...,
+        oldest_at_ms: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        capacity: _builtins.int | None = ...,
+        free_capacity: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_free_capacity", b"_free_capacity", "capacity", b"capacity", "free_capacity", b"free_capacity"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_free_capacity", b"_free_capacity", "capacity", b"capacity", "deployment_id", b"deployment_id", "free_capacity", b"free_capacity", "length", b"length", "oldest_at_ms", b"oldest_at_ms", "reason", b"reason", "service", b"service", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__capacity: _TypeAlias = _typing.Literal["capacity"]  # noqa: Y015
+    _WhichOneofArgType__capacity: _TypeAlias = _typing.Literal["_capacity", b"_capacity"]  # noqa: Y015
+    _WhichOneofReturnType__free_capacity: _TypeAlias = _typing.Literal["free_capacity"]  # noqa: Y015
+    _WhichOneofArgType__free_capacity: _TypeAlias = _typing.Literal["_free_capacity", b"_free_capacity"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__capacity) -> _WhichOneofReturnType__capacity | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_capacity) -> _WhichOneofReturnType__free_capacity | None: ...
+
+Global___Queue: _TypeAlias = Queue  # noqa: Y015
 
 @_typing.final
 class WorkerVersion(_message.Message):
@@ -455,6 +514,8 @@ class Worker(_message.Message):
     STALLED_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     RELAYED_NODES_FIELD_NUMBER: _builtins.int
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    FREE_CAPACITY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its host name, process id and a random suffix."""
     sdk: _builtins.str
@@ -466,6 +527,10 @@ class Worker(_message.Message):
     """True if it is stopping, and gets no new attempts."""
     stalled: _builtins.bool
     """True if its heartbeats are overdue, so that other workers are preferred."""
+    capacity: _builtins.int
+    """Its concurrency, or else its threads for steps. Absent if its SDK is older."""
+    free_capacity: _builtins.int
+    """The part of that which new attempts could use."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes with which it has a session."""
@@ -485,12 +550,21 @@ class Worker(_message.Message):
         stalled: _builtins.bool = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         relayed_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        capacity: _builtins.int | None = ...,
+        free_capacity: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_free_capacity", b"_free_capacity", "capacity", b"capacity", "free_capacity", b"free_capacity"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "connected_at_ms", b"connected_at_ms", "draining", b"draining", "name", b"name", "nodes", b"nodes", "relayed_nodes", b"relayed_nodes", "sdk", b"sdk", "stalled", b"stalled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "_free_capacity", b"_free_capacity", "attempts", b"attempts", "capacity", b"capacity", "connected_at_ms", b"connected_at_ms", "draining", b"draining", "free_capacity", b"free_capacity", "name", b"name", "nodes", b"nodes", "relayed_nodes", b"relayed_nodes", "sdk", b"sdk", "stalled", b"stalled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__capacity: _TypeAlias = _typing.Literal["capacity"]  # noqa: Y015
+    _WhichOneofArgType__capacity: _TypeAlias = _typing.Literal["_capacity", b"_capacity"]  # noqa: Y015
+    _WhichOneofReturnType__free_capacity: _TypeAlias = _typing.Literal["free_capacity"]  # noqa: Y015
+    _WhichOneofArgType__free_capacity: _TypeAlias = _typing.Literal["_free_capacity", b"_free_capacity"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__capacity) -> _WhichOneofReturnType__capacity | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__free_capacity) -> _WhichOneofReturnType__free_capacity | None: ...
 
 Global___Worker: _TypeAlias = Worker  # noqa: Y015
 
@@ -3340,6 +3414,7 @@ class StatusResponse(_message.Message):
     TROUBLES_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     node: _builtins.str
     cluster: _builtins.str
@@ -3358,6 +3433,10 @@ class StatusResponse(_message.Message):
     def backup(self) -> Global___BackupStatus:
         """Set if the findings were requested."""
 
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___Queue]:
+        """Of the whole cluster. Set if the findings were requested."""
+
     def __init__(
         self,
         *,
@@ -3369,10 +3448,11 @@ class StatusResponse(_message.Message):
         troubles: _abc.Iterable[Global___Trouble] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
         backup: Global___BackupStatus | None = ...,
+        queues: _abc.Iterable[Global___Queue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster", b"cluster", "findings", b"findings", "node", b"node", "partitions", b"partitions", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "cluster", b"cluster", "findings", b"findings", "node", b"node", "partitions", b"partitions", "queues", b"queues", "started_at_ms", b"started_at_ms", "troubles", b"troubles", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

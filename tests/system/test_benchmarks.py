@@ -179,6 +179,11 @@ def test_overload_prints_the_completions_and_the_latency_of_another_service() ->
     assert min(values["sends accepted"], values["share of the peak"], values["p99 of another service"]) > 0
 
 
+def test_backlog_prints_how_busy_each_worker_is() -> None:
+    rows, _ = run_benchmark("backlog --nodes 1 --jobs 2000 --seconds 2 --sizes 2 4")
+    assert [row["count"] for row in rows if row["what"].startswith("busy") and row["value"] > 0] == [2, 4]
+
+
 def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
     options = ["--rounds", "1", "--seconds", "0.3", "--in-flight", "16", "--workloads", "greet"]
     command = [sys.executable, "benchmarks/workers.py", *options]

@@ -45,6 +45,7 @@ from holdfast_cluster.admin.deployments.view import (
 )
 from holdfast_cluster.admin.deployments.workers import (
     WORKERS_OF_NODE,
+    list_workers,
     with_stranded_invocations,
 )
 from holdfast_cluster.admin.invocations.explanation import explain
@@ -425,13 +426,14 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         if not request.with_findings:
             status.troubles.extend((await self._troubles()).troubles)
             return status
-        problems, findings, backup, _ = await asyncio.gather(
+        problems, findings, backup, workers, _ = await asyncio.gather(
             self._troubles_with_stranded(), self.cluster.problems(), node.backup_admin.status(),
-            add_other_processes(status, node, node.maintenance.others),
+            list_workers(node, node.maintenance.others), add_other_processes(status, node, node.maintenance.others),
         )  # fmt: skip
         status.troubles.extend(problems.troubles)
         status.findings.extend([*findings, *self._unresponsive(problems)])
         status.backup.CopyFrom(backup)
+        status.queues.extend(workers.queues)
         return status
 
     @operation(READ, restriction=restrictions.list_troubles, rest="GET /troubles")

@@ -83,10 +83,29 @@ INVOCATIONS_COMPLETED = _add(
 
 # The invoker.
 ATTEMPTS_IN_FLIGHT = _add("invoker_attempts_in_flight", G, "Attempts running at an endpoint, or being sent to it.")
-ATTEMPTS_WAITING = _add("invoker_attempts_waiting", G, "Attempts queued by invoker.concurrent_attempts_max.")
+ATTEMPTS_WAITING = _add(
+    "invoker_attempts_waiting", G, "Attempts that are queued for a slot or for their app's capacity."
+)
+ATTEMPTS_HANDED_BACK = _add(
+    "invoker_attempts_handed_back_total", C, "Attempts that a full or draining app has returned to the queue."
+)
+QUEUE_LENGTH = _add(
+    "queue_length", G,
+    "Invocations that are ready and wait for capacity, on partitions that this node leads. The version is that of the "
+    "workers, or else the deployment's address.", "service", "version",
+)  # fmt: skip
+QUEUE_AGE = _add(
+    "queue_oldest_age_seconds", G, "How long the oldest of them has been ready; 0 if none waits.", "service", "version"
+)
+APP_CAPACITY = _add(
+    "app_capacity", G,
+    "The concurrency, or else the step threads, of the processes that have a session with this node. Every node "
+    "reports the same processes.", "version",
+)  # fmt: skip
+APP_FREE_CAPACITY = _add("app_free_capacity", G, "The part of that capacity which new work could use.", "version")
 BACKLOG = _add(
     "invoker_backlog", G,
-    "New invocations from clients that wait for a slot, in the partition where most do; see ingress.backlog_max.",
+    "New invocations from clients that are queued, in the partition where most do; see ingress.backlog_max.",
     "service",
 )  # fmt: skip
 ATTEMPTS_FAILED = _add(

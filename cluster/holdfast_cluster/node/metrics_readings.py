@@ -6,10 +6,13 @@ component.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
+from holdfast_cluster.admin.deployments.queues import local_queues, version_of
 from holdfast_cluster.admin.listener import NodeStatus
 from holdfast_cluster.backup.archiver import Archiver
 from holdfast_cluster.backup.node_backup import NodeBackup
@@ -197,7 +200,26 @@ def _invoker(node: MeteredNode) -> Iterator[Reading]:
         up = node.endpoints.health(deployment).up
         if up is not None:
             yield Reading(m.ENDPOINT_UP, up, (deployment.address,))
+    yield Reading(m.ATTEMPTS_HANDED_BACK, counts.handed_back)
+    yield from _queues(node)
     yield from _handlers(node)
+
+
+def _queues(node: MeteredNode) -> Iterator[Reading]:
+    """Yield the queues. The latest version of each service is always listed, so that an autoscaler finds its series."""
+    services = dict(islice(node.catalog.services.items(), HANDLERS_MAX))
+    lengths = {(name, version_of(service.deployment)): 0 for name, service in services.items()}
+    ages, now_ms = dict.fromkeys(lengths, 0.0), time.time() * 1000
+    for queue in local_queues(node.invokers.values(), node.sessions):
+        labels = (queue.service if queue.service in services else "other", queue.version)
+        lengths[labels] = lengths.get(labels, 0) + queue.length
+        ages[labels] = max(ages.get(labels, 0.0), (now_ms - queue.oldest_at_ms) / 1000)
+    yield from (Reading(m.QUEUE_LENGTH, length, labels) for labels, length in lengths.items())
+    yield from (Reading(m.QUEUE_AGE, age, labels) for labels, age in ages.items())
+    for address, version in {each.address: version_of(each) for each in node.catalog.deployments.values()}.items():
+        if (capacity := node.sessions.capacity_at(address)) is not None:
+            yield Reading(m.APP_CAPACITY, capacity[0], (version,))
+            yield Reading(m.APP_FREE_CAPACITY, capacity[1], (version,))
     yield from _limits(node)
     yield from _schedules(node)
 

@@ -31,6 +31,7 @@ from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.workers import list_workers
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
 from holdfast_cluster.admin.node_requests import NodeRequests
@@ -192,7 +193,12 @@ class Node:
         log_servicer = LogServicer(self.public_logs, self._grpc_address, self._history)
         self.attention = Attention(self)
         self.administration = administration = AdminServicer(self, config)
-        self.queries = Queries(self, administration.cluster.status, config.invoker.protocol_max)
+        self.queries = Queries(
+            self,
+            administration.cluster.status,
+            lambda: list_workers(self, self.maintenance.others),
+            config.invoker.protocol_max,
+        )
         administration.query = self.queries.answer
         administration.internal_methods[SIGNING_KEY] = signing_key.serve
         administration.internal_methods[READ_ROWS] = self.queries.serve_rows

@@ -230,6 +230,12 @@ _DECLARATIONS = {
     "audit_log": """
         number:u64 at:time caller node operation target service outcome detail
     """,
+    "queues": """
+        service deployment_id version length:u64 oldest_at:time reason capacity:u64 free_capacity:u64
+    """,
+    "workers": """
+        name version deployment_id sdk state connected_at:time attempts:u64 capacity:u64 free_capacity:u64
+    """,
     "partitions": """
         partition:u32 leader term:u64 last_index:u64 running_invocations:u32 replicas:texts going_on
     """,

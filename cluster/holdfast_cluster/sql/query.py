@@ -117,8 +117,10 @@ class Queries:
         self,
         node: AdminNode,
         cluster: Callable[[], Awaitable[pb.ClusterStatus]],
+        workers: Callable[[], Awaitable[pb.ListWorkersResponse]],
         protocol_max: int = PROTOCOL_VERSION_MAX,
     ) -> None:
+        self._workers = workers
         self._node = node
         self._protocol_max = protocol_max
         self._cluster = cluster
@@ -254,6 +256,9 @@ class Queries:
 
     async def cluster(self) -> pb.ClusterStatus:
         return await self._cluster()
+
+    async def workers(self) -> pb.ListWorkersResponse:
+        return await self._workers()
 
     @property
     def catalog(self) -> Catalog:
@@ -583,6 +588,37 @@ class _Query:
                 "keeps": node.keeps,
             }
 
+    def queues(self) -> Iterator[dict[str, Value]]:
+        response = self._await(self._queries.workers())
+        if response.silent_nodes:
+            for partition in self._await(self._queries.cluster()).partitions:
+                if partition.leader in ("", *response.silent_nodes):
+                    self._missing[partition.partition] = "its leader did not report its queues"
+        for queue in response.queues:
+            yield {
+                "service": queue.service,
+                "deployment_id": queue.deployment_id or None,
+                "version": queue.version or None,
+                "length": queue.length,
+                "oldest_at": time_text(queue.oldest_at_ms),
+                "reason": queue.reason,
+                **_capacity_columns(queue),
+            }
+
+    def workers(self) -> Iterator[dict[str, Value]]:
+        for version in self._await(self._queries.workers()).versions:
+            for worker in version.workers:
+                yield {
+                    "name": worker.name,
+                    "version": version.version,
+                    "deployment_id": version.deployment.id,
+                    "sdk": worker.sdk,
+                    "state": "stalled" if worker.stalled else "draining" if worker.draining else "up",
+                    "connected_at": time_text(worker.connected_at_ms),
+                    "attempts": worker.attempts,
+                    **_capacity_columns(worker),
+                }
+
     def led_partitions(self) -> Iterator[dict[str, Value]]:
         for item in self._await(self._queries.cluster()).partitions:
             yield {
@@ -594,6 +630,12 @@ class _Query:
                 "replicas": msgspec.json.encode([replica.node for replica in item.replicas]).decode(),
                 "going_on": item.going_on or None,
             }
+
+
+def _capacity_columns(reported: pb.Queue | pb.Worker) -> dict[str, Value]:
+    if not reported.HasField("capacity"):
+        return {"capacity": None, "free_capacity": None}
+    return {"capacity": reported.capacity, "free_capacity": reported.free_capacity}
 
 
 def _close_late(opened: Future[PartitionView]) -> None:
@@ -608,5 +650,7 @@ _GLOBAL: dict[str, Callable[[_Query], Iterator[dict[str, Value]]]] = {
     "limit_rules": _Query.limit_rules,
     "sys_rules": _Query.rules_for_scopes,
     "nodes": _Query.nodes,
+    "queues": _Query.queues,
+    "workers": _Query.workers,
     "partitions": _Query.led_partitions,
 }

@@ -57,7 +57,7 @@ OWNERS: Mapping[str, tuple[Owner, str]] = {
     "sys_service": (Owner.SERVICE, "name"),
     "sys_deployment": (Owner.SERVICES, "services"),
     "sys_locks": (Owner.TARGET, "lock_name"),
-    **dict.fromkeys(("schedules", "jobs", "audit_log"), (Owner.SERVICE, "service")),
+    **dict.fromkeys(("schedules", "jobs", "audit_log", "queues"), (Owner.SERVICE, "service")),
     "limits": (Owner.LIMIT, "name"),
     "limit_rules": (Owner.LIMIT, "pattern"),
 }
@@ -94,6 +94,8 @@ _STATUS_TEXTS: Mapping[str, str] = {
     "sys_rules": "pattern description",
     "sys_user_limits": "scope l1 l2 level rule_pattern",
     "nodes": "name state zone fabric_address http_address grpc_address admin_address",
+    "queues": "service deployment_id version",
+    "workers": "name version deployment_id sdk state",
     "partitions": "leader replicas going_on",
     **dict.fromkeys(("sys_scheduler", "sys_vqueues", "sys_vqueue_meta", "sys_vqueue_entry_status"), ""),
 }

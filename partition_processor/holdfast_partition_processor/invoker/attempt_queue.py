@@ -30,7 +30,7 @@ from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
 from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, EXPIRED
 from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
-from holdfast_partition_processor.model.command import AttemptFailed, FromInvoker, GiveUp, WithdrawAttempt
+from holdfast_partition_processor.model.command import AttemptFailed, Deployment, FromInvoker, GiveUp, WithdrawAttempt
 from holdfast_proto.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
@@ -42,8 +42,8 @@ class QueueReading(NamedTuple):
 
     service: str
     handler: str
-    address: str
-    """Of the deployment that would run its attempts now; empty if there is none."""
+    deployment: Deployment | None
+    """The one that would run its attempts now."""
     length: int
     oldest_ms: int
     """The time since which its oldest attempt is ready."""
@@ -153,8 +153,8 @@ class AttemptQueue:
     # ------------------------------------------------------------ LaneOwner
 
     def gate_of(self, lane: Lane) -> GateKey | None:
-        address = "" if lane.key.follows_loss else self._address(lane)
-        return GateKey(address, lane.key.service, lane.key.handler) if address else None
+        deployment = None if lane.key.follows_loss else self._deployment(lane)
+        return None if deployment is None else GateKey(deployment.address, lane.key.service, lane.key.handler)
 
     def start_next(self, lane: Lane, session: Session | None) -> bool:
         if self._has_slot(lane.key.service) and self.gate_of(lane) == self._gates[lane].key:
@@ -167,18 +167,18 @@ class AttemptQueue:
         self.waiting.setdefault(lane.key.service, {})[lane] = None
         self.advance()
 
-    def _address(self, lane: Lane) -> str:
+    def _deployment(self, lane: Lane) -> Deployment | None:
         try:
-            return handler_of(lane.first.invocation, self._catalog()).deployment.address
+            return handler_of(lane.first.invocation, self._catalog()).deployment
         except CatalogError:
-            return ""  # Its attempts fail with this error when they start.
+            return None  # Its attempts fail with this error when they start.
 
     # ------------------------------------------------------------ for operators
 
     def readings(self) -> Iterator[QueueReading]:
         for key, lane in self._lanes.items():
             reason = self._gates[lane].reason if lane in self._gates else ""
-            yield QueueReading(key.service, key.handler, self._address(lane), lane.length, lane.oldest_ms, reason)
+            yield QueueReading(key.service, key.handler, self._deployment(lane), lane.length, lane.oldest_ms, reason)
 
     def app_lacks(self, attempt: Attempt) -> str:
         """Return what the app of a queued attempt lacks, or nothing if the attempt waits for a slot."""

@@ -370,7 +370,7 @@ def test_the_list_of_recent_invocations_does_not_change_results(known):
 
 async def test_listing_recent_invocations_does_not_wait_for_a_leader():
     """The scan that follows waits for the leader, so waiting here would double the delay."""
-    queries = Queries(SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}), None)
+    queries = Queries(SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}), None, None)
     with pytest.raises(Unavailable):
         await asyncio.wait_for(queries.newest(5), 1)
     queries.close()

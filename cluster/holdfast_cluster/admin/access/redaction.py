@@ -33,6 +33,7 @@ _VISIBLE: Mapping[str, str] = {
     "HttpEndpoint": "headers assume_role",  # The values of the headers are never shown.
     "EndpointState": "failure",
     "ListWorkersResponse": "silent_nodes",
+    "Queue": "service deployment_id version",  # Its reason comes from the app.
     "WorkerVersion": "version",
     "Worker": "name sdk nodes relayed_nodes",
     "ListServicesResponse": "",
@@ -104,6 +105,7 @@ _WAIT = _any_of(
 _CAUSE = _any_of(
     r"(?:this node knows no leader|the cluster is paused|it is scheduled to start|the limit |an operator pause).*",
     r"(?:its next attempt is about|its partition runs the|its object has a large|its handler runs|it sleeps).*",
+    r"it is queued, because its app is full: ",
     r"it waits for (?:completion|its awakeable|signal|the signal|the result of|the promise) .*",
     r"it was cancelled, and its handler .*",
     r"inv_\w+ holds .*",

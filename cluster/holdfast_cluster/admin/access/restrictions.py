@@ -140,6 +140,7 @@ async def remove_deployment(call: RestrictedCall, request: pb.RemoveDeploymentRe
 async def list_workers(call: RestrictedCall, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
     response: pb.ListWorkersResponse = await call.run(request)
     _retain(response.versions, lambda version: _confine_deployment(call.caller, version.deployment))
+    _retain(response.queues, lambda queue: call.caller.covers(queue.service))
     return response
 
 

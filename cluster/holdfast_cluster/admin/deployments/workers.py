@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
+from holdfast_cluster.admin.deployments.queues import local_queues, merged_queues
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
@@ -26,8 +27,8 @@ SDK_CHARACTERS_MAX = 200
 
 
 def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
-    """Return the workers that have a session with this node. Of each version, only the name and workers are set."""
-    response = pb.ListWorkersResponse()
+    """Return this node's workers and queues. Of each version, only the name and the workers are set."""
+    response = pb.ListWorkersResponse(queues=local_queues(node.invokers.values(), node.sessions))
     for pool in node.sessions.worker_pools.values():
         response.versions.add(version=pool.version).workers.extend(
             pb.Worker(
@@ -37,6 +38,8 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
                 attempts=len(session.mux.streams),
                 draining=session.mux.peer_is_draining,
                 stalled=session.is_stalled,
+                capacity=None if session.mux.peer_capacity is None else session.mux.peer_capacity.total,
+                free_capacity=None if session.mux.peer_capacity is None else session.mux.peer_capacity.free,
                 nodes=[node.name],
                 relayed_nodes=[node.name] if session.relay else [],
             )
@@ -46,11 +49,13 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
 
 
 async def list_workers(node: AdminNode, others: NodeRequests | None) -> pb.ListWorkersResponse:
-    """Return all registered versions, oldest first, each with its connected workers."""
+    """Return all registered versions, oldest first, each with its connected workers, and the queues."""
     answers = await ask_other_nodes(node, others, WORKERS_OF_NODE)
     reports = [pb.ListWorkersResponse.FromString(answer) for answer in answers.values() if answer is not None]
-    reported = [version for report in (local_workers(node), *reports) for version in report.versions]
+    reports.append(local_workers(node))
+    reported = [version for report in reports for version in report.versions]
     response = pb.ListWorkersResponse(silent_nodes=sorted(name for name, answer in answers.items() if answer is None))
+    response.queues.extend(merged_queues(queue for report in reports for queue in report.queues))
     for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
         if (version := version_at(deployment.address)) is not None:
             workers = _merged(worker for each in reported if each.version == version for worker in each.workers)
@@ -68,6 +73,8 @@ def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
             worker.attempts += session.attempts
             worker.draining |= session.draining
             worker.stalled |= session.stalled
+            if session.capacity > worker.capacity:  # An older node receives no reports.
+                worker.capacity, worker.free_capacity = session.capacity, session.free_capacity
             worker.nodes.extend(session.nodes)
             worker.relayed_nodes.extend(session.relayed_nodes)
     return list(workers.values())

@@ -20,6 +20,7 @@ from itertools import islice
 
 import msgspec
 
+from holdfast_cluster.admin.deployments.queues import NO_SLOT
 from holdfast_cluster.admin.display import format_failure, format_time, shortened
 from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, step_progress
 from holdfast_cluster.admin.invocations.view import awaited_limit, invocation_message
@@ -72,7 +73,8 @@ def explain(
         if partition is None or found is None:
             continue
         attempt = attempts[number].attempt(invocation_id) if number in attempts else None
-        all_causes = _causes(partition, number, found, attempt, limit)
+        lacks = attempts[number].app_lacks(attempt) if attempt is not None and attempt.phase is Phase.QUEUED else ""
+        all_causes = _causes(partition, number, found, attempt, limit, lacks)
         causes = list(islice(all_causes, CAUSES_MAX))
         explained = explanation.invocations.add(
             invocation=invocation_message(found, number, [], attempt),
@@ -96,7 +98,7 @@ def _row(storage: TableReader, invocation_id: bytes) -> Invocation | None:
 
 
 def _causes(
-    partition: PartitionProcessor, number: int, row: Invocation, attempt: Attempt | None, limit: Limits
+    partition: PartitionProcessor, number: int, row: Invocation, attempt: Attempt | None, limit: Limits, app_lacks: str
 ) -> Iterator[Cause]:
     if not partition.is_leading and partition.leader is None:
         remedy = "it continues when a majority of the partition's nodes reach each other"
@@ -105,6 +107,10 @@ def _causes(
         yield Cause("the cluster is paused", since_ms, "`holdfast cluster resume` ends the pause")
         if row.status is Status.INVOKED and attempt is None:
             return
+    if app_lacks:
+        remedy = "it starts when the app has capacity; start more workers, or raise their concurrency or threads"
+        yield Cause(f"it is queued, because its app is full: {app_lacks}", row.status_ms, remedy)
+        return
     yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
 
 
@@ -282,8 +288,7 @@ def _not_started_cause(row: Invocation, attempt: Attempt | None) -> Cause:
     if attempt is None:
         return Cause("its next attempt is about to start", row.status_ms, "it starts in a moment")
     if attempt.phase is Phase.QUEUED:
-        text = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
-        return Cause(text, row.status_ms, "it starts when another attempt ends or is suspended")
+        return Cause(NO_SLOT, row.status_ms, "it starts when another attempt ends or is suspended")
     if attempt.resolved is None:
         text = "its object has a large state, and the states of other large objects are being read first"
         return Cause(

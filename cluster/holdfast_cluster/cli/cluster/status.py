@@ -14,6 +14,7 @@ from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.services.workers import print_queues
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -25,9 +26,10 @@ def status(address: str, as_json: bool) -> None:
     """Show the node and its partitions.
 
     "Not applied" counts log entries that are committed but not yet in the tables, "not written back" those that would
-    be applied again after a restart. Below that is what needs attention in the whole cluster: silent nodes, partitions
-    without a leader, invocations that are paused or keep failing, endpoints that don't respond, failing schedules, and
-    sources that make no progress. Exit code 4 when the node does not respond.
+    be applied again after a restart. Below that are the queues of work that waits for capacity, and what needs
+    attention in the whole cluster: silent nodes, partitions without a leader, invocations that are paused or keep
+    failing, endpoints that don't respond, failing schedules, and sources
+    that make no progress. Exit code 4 when the node does not respond.
 
     With a token that is limited to services, it shows only what needs attention in those.
 
@@ -69,6 +71,7 @@ def status(address: str, as_json: bool) -> None:
         [_row(partition) for partition in response.partitions],
         empty="this node has no partitions",
     )
+    print_queues(response.queues)
     if response.findings or troubles:
         click.echo("\nneeds attention:")
     for finding in response.findings:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -34,10 +35,11 @@ def workers() -> None:
 @workers.command("list")
 @client_options
 def list_workers(address: str, as_json: bool) -> None:
-    """List the versions, oldest first, and the connected workers.
+    """List the versions, oldest first, the connected workers, and the work that is queued.
 
     A service is shown in brackets if its new invocations go to another deployment. A node is marked as relayed if the
-    worker reaches it through another node.
+    worker reaches it through another node. "Free" is the part of a worker's concurrency, or else of its step threads,
+    that new work could use.
 
     \b
     Example:
@@ -67,10 +69,11 @@ def list_workers(address: str, as_json: bool) -> None:
     if response.versions:
         click.echo()
         print_table(
-            ["worker", "version", "state", "connected", "attempts>", "nodes"],
+            ["worker", "version", "state", "connected", "attempts>", "free>", "nodes"],
             [_row(each.version, worker) for each in response.versions for worker in each.workers],
             empty="no worker is connected",
         )
+    print_queues(response.queues)
     if response.silent_nodes:
         click.echo(printable(f"note: no response from {', '.join(response.silent_nodes)}"), err=True)
 
@@ -110,4 +113,27 @@ def rollback(version: str, dry_run: bool, address: str, as_json: bool) -> None:
 def _row(version: str, worker: admin_pb2.Worker) -> list[str]:
     state = "stalled" if worker.stalled else "draining" if worker.draining else "up"
     nodes = ", ".join(f"{name} (relayed)" if name in worker.relayed_nodes else name for name in worker.nodes)
-    return [worker.name, version, state, format_span(now_ms() - worker.connected_at_ms), f"{worker.attempts:,}", nodes]
+    connected = format_span(now_ms() - worker.connected_at_ms)
+    return [worker.name, version, state, connected, f"{worker.attempts:,}", _free(worker), nodes]
+
+
+def _free(reported: admin_pb2.Worker | admin_pb2.Queue) -> str:
+    return f"{reported.free_capacity:,} of {reported.capacity:,}" if reported.HasField("capacity") else ""
+
+
+def print_queues(queues: Sequence[admin_pb2.Queue]) -> None:
+    """Print a table of the queues, if there are any."""
+    if queues:
+        click.echo()
+        rows = [
+            [
+                each.service,
+                each.version,
+                f"{each.length:,}",
+                format_span(max(0, now_ms() - each.oldest_at_ms)),
+                _free(each),
+                each.reason,
+            ]
+            for each in queues
+        ]
+        print_table(["service", "version", "queued>", "oldest>", "free>", "because"], rows, empty="")

@@ -5,6 +5,7 @@ import { moveDeployment, registerDeployment, removeDeployment, removeDrainedDepl
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { ago, coversCluster, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
+import { freeCapacity, queuesPart } from "./queues.js";
 
 const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
 export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
@@ -41,6 +42,7 @@ export default function deployments({ load }) {
 				),
 				incomplete(unfinished),
 				!all.length && empty("No deployment is registered", "Start a process with handlers and register its address, or start a worker."),
+				queuesPart(workers?.queues),
 				endpoints.length > 0 && part("Endpoints", h("ul.cards", endpoints.map(endpoint))),
 				versions.length > 0 &&
 					part(
@@ -71,7 +73,7 @@ export default function deployments({ load }) {
 			!workers.length,
 			[status, h("b", name)],
 			!workers.length && isNeeded && h("p.bad", "No worker of this version is connected, so its invocations wait."),
-			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Connected for", "Nodes"], workers.map(workerRow)),
+			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
 				"footer.actions",
 				deployment.services.some(one => !one.latest) && clusterButton("Make latest…", () => rollBackWorkers(name)),
@@ -81,12 +83,13 @@ export default function deployments({ load }) {
 	}
 }
 
-const workerRow = ({ name, stalled, draining, sdk, attempts, connected_at_ms, nodes, relayed_nodes }) => [
+const workerRow = ({ name, stalled, draining, sdk, attempts, capacity, free_capacity, connected_at_ms, nodes, relayed_nodes }) => [
 	name,
 	h("code", name),
 	stalled ? state("failed", "stalled") : draining ? state("paused", "draining") : "connected",
 	sdk,
 	number(attempts),
+	freeCapacity({ capacity, free_capacity }),
 	ago(connected_at_ms),
 	nodes.map(node => (relayed_nodes.includes(node) ? `${node} (relayed)` : node)).join(", ")
 ];

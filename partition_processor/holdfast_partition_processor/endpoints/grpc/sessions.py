@@ -87,6 +87,11 @@ class Endpoint:
     def processes_up(self) -> int:
         return len(self._up)
 
+    @property
+    def accepting(self) -> list[Session]:
+        """The sessions that get new attempts."""
+        return [each.session.mux for each in self._up if each.session is not None]
+
     def open(self, user: StreamUser) -> None:
         if not self.waiting:
             process = self._choose()
@@ -129,7 +134,7 @@ class Endpoint:
 
     def connected(self) -> tuple[list[Session], bool]:
         """Connect to all processes. Return the sessions that are up, and whether a first try is still in progress."""
-        sessions = [each.session.mux for each in self._up if each.session is not None]
+        sessions = self.accepting
         if self.processes and not self._by_name:  # The address names one process.
             return sessions, False
         if not self._up and self.health.up is not False:
@@ -369,6 +374,13 @@ class EndpointSessions:
         """Return the number of processes at ``address`` that have a session."""
         endpoint = self._endpoints.get(address) or self.worker_pools.get(address)
         return 0 if endpoint is None else endpoint.processes_up
+
+    def capacity_at(self, address: str) -> tuple[int, int] | None:
+        """Return the total and the free capacity of the processes at ``address``; None if none has reported any."""
+        endpoint = self._endpoints.get(address) or self.worker_pools.get(address)
+        sessions = [] if endpoint is None else endpoint.accepting
+        reports = [each.peer_capacity for each in sessions if each.peer_capacity is not None]
+        return (sum(each.total for each in reports), sum(each.free for each in reports)) if reports else None
 
     def when_up(self, address: str, call: Callable[[], None]) -> None:
         """Call ``call`` once when a session with the endpoint is up, which may already be the case."""

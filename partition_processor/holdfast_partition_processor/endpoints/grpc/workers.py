@@ -162,6 +162,11 @@ class WorkerPool:
     def processes_up(self) -> int:
         return len(self._accepting)
 
+    @property
+    def accepting(self) -> list[Session]:
+        """The sessions that get new attempts."""
+        return [session.mux for session in self._accepting]
+
     def accept(self, name: str, relay: str, wake: Callable[[], None]) -> WorkerSession:
         """Start a session with a worker that has connected; see `WorkerSession`."""
         session = WorkerSession(self, name, relay, wake)

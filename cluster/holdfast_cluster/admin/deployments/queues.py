@@ -1,0 +1,44 @@
+"""Summarises the attempts that are queued in the partitions that a node leads, by service and deployment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.model.command import Deployment
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.workers import version_at
+
+NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
+
+
+def version_of(deployment: Deployment) -> str:
+    """Return the name by which operators know a deployment: its workers' version, or else its address."""
+    return version_at(deployment.address) or deployment.address
+
+
+def local_queues(invokers: Iterable[Invoker], sessions: EndpointSessions) -> list[pb.Queue]:
+    parts: list[pb.Queue] = []
+    for invoker in invokers:
+        for lane in invoker.queue_readings():
+            part = pb.Queue(service=lane.service, length=lane.length, oldest_at_ms=lane.oldest_ms)
+            part.reason = lane.reason or NO_SLOT
+            if lane.deployment is not None:
+                part.deployment_id, part.version = lane.deployment.id, version_of(lane.deployment)
+                if (capacity := sessions.capacity_at(lane.deployment.address)) is not None:
+                    part.capacity, part.free_capacity = capacity
+            parts.append(part)
+    return merged_queues(parts)
+
+
+def merged_queues(parts: Iterable[pb.Queue]) -> list[pb.Queue]:
+    """Add up the parts of each queue. It gets the reason of its oldest part. All nodes see the same capacity."""
+    queues: dict[tuple[str, str], pb.Queue] = {}
+    for part in sorted(parts, key=lambda each: each.oldest_at_ms):
+        queue = queues.setdefault((part.service, part.deployment_id), part)
+        if queue is not part:
+            queue.length += part.length
+            if part.capacity > queue.capacity:
+                queue.capacity, queue.free_capacity = part.capacity, part.free_capacity
+    return [queues[key] for key in sorted(queues)]

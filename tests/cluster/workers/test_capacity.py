@@ -1,0 +1,384 @@
+"""Work that an app can't start stays on the node, in order, on each transport.
+
+The apps run in the test's process. Their jobs begin when they get the chance, and end when the test lets them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import threading
+import time
+import urllib.request
+from contextlib import asynccontextmanager
+from uuid import uuid4
+
+import pytest
+import uvicorn
+
+import holdfast.asgi
+from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
+from holdfast.errors import DefinitionError
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import command, listed, soon, worker
+from tests.system.releases import PREVIOUS, environment_of
+from tests.waiting import SECONDS_MAX, until
+
+TRANSPORTS = ["worker", "dialled", "asgi"]
+SHORTAGES = {
+    "concurrency": ("async_job", {"concurrency": 2}),
+    "step threads": ("thread_job", {"step_threads": 2}),
+    "limit": ("limited_job", {}),
+    "handler threads": ("plain_job", {"handler_threads": 2}),
+}
+"""Ways to have room for two jobs: the handler, and the options of its app."""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    started = start_node(tmp_path_factory.mktemp("capacity"))
+    yield started
+    started.process.kill()
+    assert "Traceback" not in started.process.log.read_text()
+
+
+class Jobs:
+    """One process's copy of a service."""
+
+    def __init__(self, name: str = "") -> None:
+        self.name = name or f"jobs{uuid4().hex[:8]}"
+        self.begun: list[str] = []
+        self.running = self.most_running = 0
+        self._may_end = threading.Semaphore(0)
+        self._lock = threading.Lock()
+        self.service = service = Service(self.name)
+        two, shared = Limit(2), Limit(100, self.name)
+
+        @service.handler
+        async def async_job(ctx: Context, label: str) -> str:
+            return await ctx.run(self._work_async, label)
+
+        @service.handler
+        async def thread_job(ctx: Context, label: str) -> str:
+            return await ctx.run(self._work, label)
+
+        @service.handler
+        async def limited_job(ctx: Context, label: str) -> str:
+            return await ctx.step(limit=two)(self._work_async, label)
+
+        @service.handler
+        def plain_job(ctx: Context, label: str) -> str:
+            return self._work(label)
+
+        @service.handler
+        async def permitted_job(ctx: Context, label: str) -> str:
+            return await ctx.step(limit=shared, at_most_once=True)(self._work, label)
+
+        @service.handler
+        async def late_job(ctx: Context, label: str) -> str:
+            await ctx.run(self._note, f"before {label}")
+            await ctx.sleep(0.3)
+            return await ctx.run(self._work, label)
+
+        @service.handler
+        async def blocking_job(ctx: Context, label: str) -> str:
+            return await ctx.run(self._block_loop, label)
+
+        @service.handler
+        async def parent(ctx: Context, depth: int) -> int:
+            return 1 + await ctx.call(parent, depth - 1) if depth else 0
+
+        @service.handler
+        async def waiter(ctx: Context, label: str) -> None:
+            await ctx.run(self._note, label)
+            await ctx.signal("never", str)
+
+        @service.handler
+        def plain_waiter(ctx: Context, label: str) -> None:
+            ctx.run(self._note, label).result()
+            ctx.signal("never", str).result()
+
+    def let_end(self, count: int = 10_000) -> None:
+        self._may_end.release(count)
+
+    async def _note(self, label: str) -> None:
+        self.begun.append(label)
+
+    async def _block_loop(self, label: str) -> str:
+        self.begun.append(label)
+        time.sleep(0.25)  # noqa: ASYNC251
+        return label
+
+    def _work(self, label: str) -> str:
+        with self._lock:
+            self.begun.append(label)
+            self.running += 1
+            self.most_running = max(self.most_running, self.running)
+        assert self._may_end.acquire(timeout=SECONDS_MAX)
+        with self._lock:
+            self.running -= 1
+        return label
+
+    async def _work_async(self, label: str) -> str:
+        return await asyncio.to_thread(self._work, label)
+
+
+@asynccontextmanager
+async def served(node, transport: str, jobs: Jobs, *others: Service, **options):
+    services = [jobs.service, *others]
+    try:
+        if transport == "worker":
+            async with worker(node, jobs.name, *services, shutdown_deadline=0, **options):
+                yield
+        elif transport == "dialled":
+            async with Endpoint(services, shutdown_deadline=0, **options).running("127.0.0.1:0") as port:
+                await command(node, "deployments", "register", f"127.0.0.1:{port}")
+                yield
+        else:
+            app = holdfast.asgi.app(services, log_level=None, **options)
+            server = uvicorn.Server(uvicorn.Config(app, log_config=None, timeout_graceful_shutdown=1))
+            with socket.create_server(("127.0.0.1", 0)) as listening:
+                url = f"http://127.0.0.1:{listening.getsockname()[1]}"
+                serving = asyncio.create_task(server.serve([listening]))
+                await command(node, "deployments", "register", url, "--http1")
+                try:
+                    yield
+                finally:
+                    server.should_exit = True
+                    await serving
+    finally:
+        jobs.let_end()
+
+
+def _http(url: str, body: object = None, **headers: str) -> str:
+    data = None if body is None else json.dumps(body).encode()
+    fields = {f"x-holdfast-{name}": value for name, value in headers.items()} | {"content-type": "application/json"}
+    with urllib.request.urlopen(urllib.request.Request(url, data, fields), timeout=SECONDS_MAX) as response:
+        return response.read().decode()
+
+
+async def send(node, jobs: Jobs, handler: str, *labels: str, **headers: str) -> list[str]:
+    """Send one call for each label, in order, and return their ids."""
+    url = f"http://127.0.0.1:{node.http}/{jobs.name}/{handler}/send"
+    return await asyncio.to_thread(lambda: [json.loads(_http(url, each, **headers))["invocationId"] for each in labels])
+
+
+def numbered(count: int, prefix: str = "") -> list[str]:
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+async def queued(node, jobs: Jobs, length: int) -> dict:
+    """Wait until the service's queue has this length, and return it."""
+
+    def find():
+        queues = json.loads(_http(f"http://127.0.0.1:{node.admin}/workers"))["queues"]
+        return next((each for each in queues if (each["service"], each["length"]) == (jobs.name, length)), None)
+
+    return await soon(find, f"{length} invocations are queued")
+
+
+async def results(node, ids: list[str]) -> list:
+    async with Client(node.address) as client:
+        return [await client.attach(each) for each in ids]
+
+
+async def sql(node, statement: str) -> list[dict]:
+    return (await asyncio.to_thread(node.json, "sql", statement))["rows"]
+
+
+@pytest.mark.parametrize(
+    ("transport", "shortage"),
+    [
+        *(("worker", each) for each in SHORTAGES),
+        ("dialled", "step threads"),
+        ("asgi", "concurrency"),
+        ("asgi", "limit"),
+    ],
+)
+async def test_a_backlog_waits_on_the_node_and_uses_up_nothing(node, transport, shortage):
+    jobs, (handler, options) = Jobs(), SHORTAGES[shortage]
+    async with served(node, transport, jobs, **options):
+        ids = await send(node, jobs, handler, *numbered(12))
+        await queued(node, jobs, 10)
+        rows = await sql(node, f"SELECT journal_size FROM sys_invocation WHERE target_service_name = '{jobs.name}'")
+        assert sum(row["journal_size"] > 1 for row in rows) <= 2, "the queued ones have stored nothing"
+        jobs.let_end()
+        assert await results(node, ids) == numbered(12)
+    assert (sorted(jobs.begun), jobs.most_running) == (sorted(numbered(12)), 2)
+    described = json.loads(await command(node, "invocations", "describe", ids[-1], "--json"))
+    assert described["invocation"]["attempt"] == (2 if transport == "asgi" else 1), "HTTP/1 suspends after each step"
+
+
+@pytest.mark.parametrize("transport", ["worker", "dialled"])
+async def test_the_queue_keeps_priorities_and_its_order_across_partitions_and_handlers(node, transport):
+    jobs = Jobs()
+    async with served(node, transport, jobs, concurrency=1):
+        await send(node, jobs, "async_job", "first")
+        await until(lambda: jobs.begun)
+        await send(node, jobs, "async_job", "low", priority="low")
+        for label in numbered(3):
+            await send(node, jobs, "async_job", label)
+            await asyncio.sleep(0.002)  # Between partitions, the order is that of milliseconds.
+        await send(node, jobs, "thread_job", "urgent", priority="high")
+        for count in range(5):
+            await queued(node, jobs, 5 - count)
+            jobs.let_end(1)
+            await until(lambda: len(jobs.begun) == count + 2)  # noqa: B023
+    assert jobs.begun == ["first", "urgent", "0", "1", "2", "low"]
+
+
+async def test_a_quiet_fairness_key_passes_a_flood(node):
+    jobs = Jobs()
+    async with served(node, "worker", jobs, step_threads=1):
+        await send(node, jobs, "thread_job", *numbered(60), fair="big")
+        await send(node, jobs, "thread_job", "quiet", fair="small")
+        await queued(node, jobs, 60)
+        jobs.let_end(10)
+        await until(lambda: len(jobs.begun) == 11)
+        assert "quiet" in jobs.begun
+
+
+async def test_a_new_worker_takes_what_it_has_room_for_and_operators_see_the_rest(node):
+    first = Jobs()
+    second = Jobs(first.name)
+    async with served(node, "worker", first, step_threads=1):
+        ids = await send(node, first, "thread_job", *numbered(20))
+        await queued(node, first, 19)
+        async with served(node, "worker", second, concurrency=3):
+            await until(lambda: second.running == 3)
+            await soon(
+                lambda: (
+                    sorted((each["capacity"] or 0, each["free_capacity"]) for each in listed(node, first.name))
+                    == [(1, 0), (3, 0)]
+                ),
+                "both have reported",
+            )
+            queue = await queued(node, first, 16)
+            assert (queue["version"], queue["capacity"], queue["free_capacity"]) == (first.name, 4, 0)
+            metrics = await asyncio.to_thread(_http, f"http://127.0.0.1:{node.admin}/metrics")
+            shown = dict(line.rsplit(" ", 1) for line in metrics.splitlines() if first.name in line)
+            labels = f'{{service="{first.name}",version="{first.name}"}}'
+            assert float(shown[f"holdfast_queue_length{labels}"]) == 16
+            assert float(shown[f"holdfast_queue_oldest_age_seconds{labels}"]) > 0
+            assert float(shown[f'holdfast_app_capacity{{version="{first.name}"}}']) == 4
+            assert await sql(node, f"SELECT length FROM queues WHERE service = '{first.name}'") == [{"length": 16}]
+            rows = await sql(node, f"SELECT sum(capacity) AS n FROM workers WHERE version = '{first.name}'")
+            assert rows == [{"n": 4}]
+            status = [line.split() for line in (await command(node, "status")).splitlines()]
+            assert [first.name, first.name, "16"] in [words[:3] for words in status]
+            assert "its app is full" in await command(node, "invocations", "why", ids[-1])
+            second.let_end()
+            await until(lambda: len(second.begun) == 19)
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_a_flood_that_waits_for_threads_holds_up_no_handler_that_needs_none(node, transport):
+    jobs, other = Jobs(), Jobs()
+    async with served(node, transport, jobs, other.service, step_threads=1):
+        await send(node, jobs, "thread_job", *numbered(10))
+        await queued(node, jobs, 9)
+        for each in (jobs, other):
+            assert await results(node, await send(node, each, "parent", 1)) == [1]
+
+
+async def test_services_take_turns(node):
+    jobs, other = Jobs(), Jobs()
+    async with served(node, "worker", jobs, other.service, concurrency=1):
+        await send(node, jobs, "async_job", *numbered(10))
+        await queued(node, jobs, 9)
+        await send(node, other, "async_job", "other")
+        await queued(node, other, 1)
+        jobs.let_end(2)
+        await until(lambda: other.begun)
+        other.let_end()
+
+
+@pytest.mark.parametrize("transport", ["worker", "asgi"])
+async def test_handlers_that_only_wait_hold_no_capacity(node, transport):
+    jobs = Jobs()
+    async with served(node, transport, jobs, concurrency=1, handler_threads=2):
+        await send(node, jobs, "waiter", *numbered(20))
+        for label in numbered(4, "plain"):
+            await send(node, jobs, "plain_waiter", label)
+            await until(lambda: label in jobs.begun, seconds=30)  # noqa: B023 - well before the inactivity timeout
+        await until(lambda: len(jobs.begun) == 24)
+        assert await results(node, await send(node, jobs, "parent", 5)) == [5]
+
+
+@pytest.mark.parametrize("options", [{"concurrency": 2}, {"step_threads": 2}], ids=["slots", "threads"])
+@pytest.mark.parametrize("handler", ["late_job", "permitted_job"])
+async def test_attempts_that_have_begun_return_to_the_queue_and_repeat_no_step(node, handler, options):
+    jobs = Jobs()
+    async with served(node, "worker", jobs, **options):
+        ids = await send(node, jobs, handler, *numbered(10))
+        await soon(
+            lambda: any(each["service"] == jobs.name for each in node.json("workers", "list")["queues"]), "a queue"
+        )
+        jobs.let_end()
+        assert await results(node, ids) == numbered(10)
+    assert (len(jobs.begun), jobs.most_running) == (len(set(jobs.begun)), 2)
+
+
+async def test_a_queued_job_is_cancelled_or_expires_without_running(node):
+    jobs = Jobs()
+    async with served(node, "worker", jobs, step_threads=1):
+        await send(node, jobs, "thread_job", "first")
+        await until(lambda: jobs.begun)
+        (cancelled,) = await send(node, jobs, "thread_job", "cancelled")
+        await queued(node, jobs, 1)
+        await command(node, "invocations", "cancel", cancelled)
+        (expired,) = await send(node, jobs, "thread_job", "expired", expires="300ms")
+        for invocation, message in ((cancelled, "cancelled"), (expired, "expired")):
+            with pytest.raises(TerminalError, match=message):
+                await results(node, [invocation])
+        assert jobs.begun == ["first"]
+
+
+async def test_a_worker_whose_event_loop_lags_hands_work_back(node):
+    jobs = Jobs()
+    reasons, stop = set(), threading.Event()
+
+    def watch():
+        while not stop.wait(0.02):
+            queues = json.loads(_http(f"http://127.0.0.1:{node.admin}/workers"))["queues"]
+            reasons.update(each["reason"] for each in queues if each["service"] == jobs.name)
+
+    async with served(node, "worker", jobs):
+        url = f"http://127.0.0.1:{node.http}/{jobs.name}/blocking_job/send"
+        watching = asyncio.get_running_loop().run_in_executor(None, watch)
+        ids = [json.loads(_http(url, label))["invocationId"] for label in numbered(8)]  # The worker reads them at once.
+        try:
+            assert await results(node, ids) == numbered(8)
+        finally:
+            stop.set()
+            await watching
+    assert (sorted(jobs.begun), reasons) == (numbered(8), {"its event loop lags"})
+
+
+@pytest.mark.slow
+async def test_with_a_node_of_the_previous_release_work_waits_in_the_app(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", environment_of(PREVIOUS, tmp_path)["PYTHONPATH"])
+    old = await asyncio.to_thread(start_node, tmp_path)
+    try:
+        jobs = Jobs()
+        async with served(old, "worker", jobs, concurrency=2):
+            ids = await send(old, jobs, "async_job", *numbered(8))
+            await until(lambda: jobs.running == 2)
+            await asyncio.sleep(0.3)  # Longer than an attempt waits before it is handed back to a newer node.
+            assert (await asyncio.to_thread(listed, old, jobs.name))[0]["attempts"] == 8
+            jobs.let_end()
+            assert await results(old, ids) == numbered(8)
+            assert await results(old, await send(old, jobs, "parent", 5)) == [5]
+        assert (len(jobs.begun), jobs.most_running) == (8, 2)
+        assert "WARNING" not in old.process.log.read_text()
+    finally:
+        old.process.kill()
+
+
+@pytest.mark.parametrize("given", ["0", "-1", "1.5", "many", "2000000"])
+def test_an_impossible_concurrency_is_refused(monkeypatch, given):
+    monkeypatch.setenv("HOLDFAST_CONCURRENCY", given)
+    for make in (Endpoint, holdfast.asgi.app):
+        with pytest.raises(DefinitionError, match="HOLDFAST_CONCURRENCY"):
+            make([Jobs().service], concurrency=2)

@@ -748,7 +748,7 @@ class Open(_message.Message):
     invited: _builtins.bool
     """the endpoint has asked for this attempt with Invite"""
     continued: _builtins.bool
-    """an earlier request has begun this attempt, so it must not be handed back"""
+    """an earlier request has begun this attempt, so it holds what that request asked for"""
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""

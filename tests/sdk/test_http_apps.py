@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 import time
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -48,9 +49,11 @@ async def hang(ctx: Context) -> None:
     await ctx.run(forever)
 
 
-def opening(key: str = "a") -> bytes:
+def opening(key: str = "a", **fields: Any) -> bytes:
     messages = {
-        M.OPEN: ep.Open(key=key, protocol_version=PROTOCOL_VERSION, invocation_id="inv_1", features=3),
+        M.OPEN: ep.Open(
+            key=key, protocol_version=PROTOCOL_VERSION, **{"invocation_id": "inv_1", "features": 3, **fields}
+        ),
         M.START: pb.StartMessage(id=b"1" * 24, known_entries=1, key=key),
         M.INPUT: pb.InputCommandMessage(),
     }
@@ -184,3 +187,30 @@ def test_a_lambda_function_verifies_signatures_and_explains_foreign_events(tmp_p
     for foreign in ({"key1": "value1"}, None, event | {"body": "%"}):
         with pytest.raises(ValueError, match="deployments register"):
             function(foreign, None)
+
+
+@pytest.mark.parametrize(("problem", "last"), [("no thread", M.HAND_BACK), ("an error", M.ERROR)])
+async def test_a_start_that_came_with_the_request_is_withdrawn_if_the_step_cannot_begin(problem, last) -> None:
+    bank, paid, release = Service("bank"), [], threading.Event()
+
+    @bank.handler
+    async def block(ctx: Context) -> None:
+        await ctx.run(lambda: paid.append("blocks") or release.wait(60))
+
+    @bank.handler
+    async def pay(ctx: Context) -> None:
+        if problem == "an error":
+            raise ConnectionError
+        await ctx.step(at_most_once=True)(lambda: paid.append("paid"))
+
+    app = asgi.app([bank], step_threads=1, log_level=None)
+    blocking = Request(app, "/invoke/bank/block", [opening("")])
+    await until(lambda: paid)
+    head = opening("", invocation_id="inv_2", features=5, step_reports=True, request_response=True, continued=True)
+    withdrawal = ep.StepStart(step=1).SerializeToString()  # The node's permission has the same fields.
+    request = await asyncio.wait_for(post(app, "/invoke/bank/pay", [head + encode_frame(M.STEP_START, withdrawal)]), 20)
+    release.set()
+    await blocking.task
+    await app.close()
+    frames = [(code, body) for code, _, body in split_frames(request.body)]
+    assert (frames.count((M.STEP_START, withdrawal)), frames[-1][0], paid) == (1, last, ["blocks"])

@@ -49,7 +49,7 @@ from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps, 
 from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import QUEUED, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import ALLOWS_CHANGES
 from holdfast.codec import CodecFailed
@@ -803,10 +803,29 @@ class Attempt:
             self._steps.admitted(step)
         starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
         if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
-            unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
-            self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
+            self._release_unused(granted)
             if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
                 self._end(PARKED)
+
+    def _release_unused(self, granted: set[int]) -> None:
+        unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
+        self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
+
+    @property
+    def queued_steps(self) -> set[int]:
+        """The completion ids of the steps that wait in this process."""
+        steps = () if self._steps is None else self._steps.executing
+        return {step.completion_id for step in steps if step.phase is QUEUED}
+
+    def hand_back_continued(self, granted: set[int], reason: str) -> None:
+        """Hand back an idle attempt in request-response mode, with the unused permits that came with its request."""
+        if self._opening is None or self._opening.features < HAND_BACK_FEATURES or self.is_executing:
+            return
+        self._release_unused(granted)
+        if self._steps is not None:
+            self._steps.release_permits()
+        if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.
+            self._end(encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString()))
 
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""

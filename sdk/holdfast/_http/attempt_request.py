@@ -20,9 +20,10 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from holdfast._handler.attempt import LOADING, Attempt
+from holdfast._handler.attempt import LOADING, PARKED, Attempt
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
+from holdfast._handler.steps.at_most_once import withdrawal_frame
 from holdfast._http.identity import UNAUTHORIZED
 from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send, response_body, response_start
 from holdfast._session import CONGESTED_BYTES
@@ -38,6 +39,10 @@ DEADLINE_MARGIN_SHARE = 0.1
 DEADLINE_MARGIN_SECONDS_MAX = 1.0
 """Steps are stopped this long before the platform's time limit, so that the response can still be delivered."""
 OUT_OF_TIME = "its Lambda function was about to time out"
+NO_PLACE = "its steps wait for a thread or a limit"
+START_SECONDS_MAX = 0.02
+"""How long a step whose start came with the request may wait for a thread or an unnamed limit. A crash during that time
+makes its outcome unknown."""
 CLOSE_SECONDS_MAX = 5.0
 """How long a bidirectional response stays open after its last frame, until the node ends the request. Hypercorn drops
 the whole connection if data arrives for a response that has ended."""
@@ -182,7 +187,20 @@ class AttemptRequest:
             self._is_running = True
             self._timer.cancel()
             self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, self._attempt)
+            if self._starts:
+                self._loop.call_later(START_SECONDS_MAX, self._check_starts, self._attempt)
         self._attempt.advance()
+
+    def _check_starts(self, attempt: Attempt) -> None:
+        """Withdraw the starts of steps that can't begin: the thread that they had in the previous request is taken."""
+        if self._has_ended or not self._starts:
+            return
+        self._loop.call_later(START_SECONDS_MAX, self._check_starts, attempt)
+        queued = attempt.queued_steps if self._environment.steps.waiting else ()
+        if late := [each for each in self._starts if each.step in queued and not each.refused]:
+            self._starts[:] = [each for each in self._starts if each not in late]
+            self.send([withdrawal_frame(each.step) for each in late])
+            attempt.hand_back_continued(self._granted, NO_PLACE)
 
     def _send_heartbeat(self, attempt: Attempt) -> None:
         self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, attempt)
@@ -225,6 +243,8 @@ class AttemptRequest:
 
     def end(self, frames: list[bytes], last: bytes) -> None:
         self._has_ended = True
+        if self._starts and last != PARKED:  # Only a further request of the same attempt could use them.
+            frames = [*frames, *(withdrawal_frame(each.step) for each in self._starts if not each.refused)]
         self.send([*frames, last])
 
     # ------------------------------------------------------------ the response

@@ -33,15 +33,15 @@ def request_frame(step: Step) -> bytes:
     return encode_frame(MessageType.STEP_START, message.SerializeToString())
 
 
-def withdrawal_frame(step: Step) -> bytes:
+def withdrawal_frame(completion_id: int) -> bytes:
     """Return the frame that reports that the function was not called after all. The node must have allowed that."""
-    return encode_frame(MessageType.STEP_START, ep.StepStart(step=step.completion_id).SerializeToString())
+    return encode_frame(MessageType.STEP_START, ep.StepStart(step=completion_id).SerializeToString())
 
 
 def token_withdrawal_frame(step: Step) -> bytes:
     """Return the same report for a step whose request may have no answer yet, or may be refused."""
     if step.start_token == ALLOWED:
-        return withdrawal_frame(step)
+        return withdrawal_frame(step.completion_id)
     message = ep.StepStart(step=step.completion_id, token=step.start_token, withdrawn=True)
     return encode_frame(MessageType.STEP_START, message.SerializeToString())
 

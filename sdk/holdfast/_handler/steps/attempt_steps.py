@@ -629,7 +629,7 @@ class AttemptSteps:
                 self._fail_for_good(step, error)
                 return
             if step.start_token:  # For example, an interceptor has raised.
-                self._owner.send_frames([at_most_once.withdrawal_frame(step)])
+                self._owner.send_frames([at_most_once.withdrawal_frame(step.completion_id)])
                 step.set_start_token(0)
         if (
             is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)

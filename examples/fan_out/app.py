@@ -39,8 +39,8 @@ async def shrink_all(ctx: Context, pictures: list[str]) -> Report:
 
 
 def reason(error: BaseException) -> str:
-    """Return why a picture failed. A cancellation or any other kind of error concerns all pictures, and is raised."""
-    if not isinstance(error, TerminalError) or error.code == 409:
+    """Return why a picture failed. Any other kind of error concerns all pictures, and is raised."""
+    if not isinstance(error, TerminalError):
         raise error
     return error.metadata.get("reason", "gave up")
 

@@ -523,7 +523,8 @@ class Context(ABC):
 
             while (item := await ctx.signal("items", str)) != "the end": ...
 
-        Values that arrive before they are requested are buffered, in order.
+        Values that arrive before they are requested are buffered, in order. A future takes a value only when it is
+        awaited or inspected, so it may be dropped after a timeout.
         """
 
     @abstractmethod

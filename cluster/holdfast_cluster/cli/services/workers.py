@@ -35,7 +35,7 @@ def workers() -> None:
 @workers.command("list")
 @client_options
 def list_workers(address: str, as_json: bool) -> None:
-    """List the versions, oldest first, the connected workers, and the work that is queued.
+    """List the versions, oldest first, their workers, and the queues.
 
     A service is shown in brackets if its new invocations go to another deployment. A node is marked as relayed if the
     worker reaches it through another node. "Free" is the part of a worker's concurrency, or else of its step threads,

@@ -21,6 +21,7 @@ need git git
 need iproute2 ip
 need nftables nft
 need openssl openssl
+need procps pgrep
 need prometheus promtool
 need systemd systemd-analyze
 [ -n "$missing" ] || exit 0

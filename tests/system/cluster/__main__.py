@@ -7,15 +7,12 @@ the history and the data are, and exits with 1. ``--seed`` repeats the same choi
 from __future__ import annotations
 
 import argparse
-import random
-import shutil
 import sys
-import time
+from pathlib import Path
 
-from examples.demo.processes import ROOT
+from tests.system.cluster.rounds import report, run_rounds
 from tests.system.cluster.storm import for_seconds, storm
 
-ROUND_SECONDS = 300.0
 FAULT_SECONDS_MAX = 8.0
 CHECK_SECONDS_MAX = 400.0
 
@@ -26,14 +23,9 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--seed", type=int, help="seed of the first round")
     options = parser.parse_args()
-    ends_at = time.monotonic() + options.minutes * 60
-    seed = options.seed if options.seed is not None else random.SystemRandom().randrange(10**9)
-    while (left := ends_at - time.monotonic()) > 0:
-        directory = ROOT / ".chaos" / str(seed)
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(parents=True)
-        seconds = min(left, ROUND_SECONDS)
-        violations = storm(
+
+    def run_round(directory: Path, seed: int, seconds: float) -> list[str]:
+        return storm(
             directory,
             seed,
             for_seconds(seconds),
@@ -42,16 +34,8 @@ def main() -> int:
             seconds_max=seconds + CHECK_SECONDS_MAX,
             report=report,
         )
-        if violations:
-            print(*violations[:30], f"history, logs and data are in {directory}", sep="\n")
-            return 1
-        shutil.rmtree(directory)
-        seed += 1
-    return 0
 
-
-def report(text: str) -> None:
-    print(f"{time.strftime('%H:%M:%S')} {text}", flush=True)
+    return run_rounds(options.minutes, options.seed, run_round)
 
 
 if __name__ == "__main__":

@@ -49,11 +49,15 @@ def app_killed(testbed: Testbed, source: random.Random) -> Iterator[None]:
 def paused(testbed: Testbed, source: random.Random) -> Iterator[None]:
     """Freeze a node. It may still consider itself a leader when it continues."""
     node = testbed.cluster.nodes[victim(testbed, source)]
-    os.kill(node.pid, signal.SIGSTOP)
+    children = subprocess.run(["pgrep", "-P", str(node.pid)], capture_output=True, text=True, check=False).stdout
+    pids = [node.pid, *map(int, children.split())]  # A server may have several processes.
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
     try:
         yield
     finally:
-        os.kill(node.pid, signal.SIGCONT)
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Flow, Limit, Use
+from holdfast_partition_processor.model.flow import FailureHandler, Flow, Limit, Use
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
@@ -39,6 +39,7 @@ LIMITS = {"acme/one": Limit(1), "acme": Limit(2), "zoo": Limit(2, rate=3, period
 CHANGING = "often"
 """A limit whose size changes during a test, so earlier holders may exceed it."""
 Frame = list[str]
+ON_FAILURE = FailureHandler("alerts", "failed", int(c.HandlerType.SERVICE))
 
 
 class Partition:
@@ -180,7 +181,10 @@ class World:
         uses = [Use(name, limit) for name, limit in LIMITS.items() if rng.random() < 0.5]
         if rng.random() < 0.3:
             uses.append(Use(CHANGING, Limit(1)))
-        return Flow(tuple(uses), rng.randrange(1, 6), rng.choice(["", "a", "b"]), rng.choice([0, 0, 300]))
+        return Flow(
+            tuple(uses), rng.randrange(1, 6), rng.choice(["", "a", "b"]), rng.choice([0, 0, 300]),
+            deadline_ms=rng.choice([0, 300, 1_500]), on_failure=rng.choice([None, ON_FAILURE]),
+        )  # fmt: skip
 
     def change_limit(self) -> tuple[int, c.Command]:
         limit = limit_id(CHANGING)
@@ -283,7 +287,7 @@ class World:
         if not self.attempts:
             return None
         invocation_id = self.rng.choice(sorted(self.attempts))
-        decisions: list[c.Retry | c.Pause | c.GiveUp] = [c.Retry(self.now_ms + 100), c.Retry(0), c.Pause(), c.GiveUp()]
+        decisions: list[c.AfterFailure] = [c.Retry(self.now_ms + 100), c.Retry(0), c.Pause(), c.GiveUp(), c.Unwind()]
         then = self.rng.choice(decisions)
         how = self.rng.choice([{}, {"reached": False}, {"detached": True}, {"detached": True}])
         failed = c.AttemptFailed(

@@ -107,6 +107,21 @@ async def count(ctx: Context, n: int) -> None:
     await ctx.checkpoint(n + 1)
 
 
+@shop.handler
+async def book(ctx: Context) -> None:
+    try:
+        await ctx.sleep("1d")
+    except Cancelled:
+        await ctx.sleep(10)
+        await ctx.run(do, "unbook")
+        raise
+
+
+@shop.handler(deadline=100)
+async def trip(ctx: Context, seconds: int) -> None:
+    await ctx.call(book, deadline=seconds)
+
+
 @till.handler
 async def hold(ctx: ObjectContext, name: str) -> None:
     await ctx.run(do, name)
@@ -159,6 +174,14 @@ async def test_the_deadline_of_a_call_fails_only_that_call() -> None:
         assert await engine.call(parent) == 408
         assert done == ["pack", "recall", "go on"]
         assert timedelta(seconds=299) < engine.now - started < timedelta(seconds=302)
+
+
+@pytest.mark.parametrize("seconds", [95, 105])
+async def test_close_deadlines_of_caller_and_callee_do_not_interrupt_its_compensation(seconds: int) -> None:
+    async with Engine(SERVICES) as engine:
+        await engine.send(trip, seconds)
+        await engine.advance(200)
+        assert done == ["unbook"]
 
 
 async def test_a_handler_in_a_thread_sees_the_cause() -> None:

@@ -24,6 +24,8 @@ from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
+SAME_CANCELLATION_MS = 60_000
+"""The time within which a deadline and another cancellation count as one."""
 _CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())
 
 
@@ -91,7 +93,17 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         context.reply(command.request, Outcome.DONE)
         return
     context.reply(command.request, Outcome.APPENDED)
-    request_cancel(context, update, _CANCEL)
+    is_from_caller = not command.request
+    if not (is_from_caller and update.row.stop is not None and was_just_cancelled(context, update)):
+        request_cancel(context, update, _CANCEL)
+
+
+def was_just_cancelled(context: ApplyContext, update: InvocationUpdate) -> bool:
+    """Return whether a deadline and a caller's cancellation would have the same cause, and so count as one.
+
+    Caller and callee often have the same deadline. The second signal would interrupt the callee's ``except`` block.
+    """
+    return update.row.cancelled_ms > 0 and context.now_ms < update.row.cancelled_ms + SAME_CANCELLATION_MS
 
 
 def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:

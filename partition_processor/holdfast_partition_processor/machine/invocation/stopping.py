@@ -48,7 +48,7 @@ def reach_deadline(context: ApplyContext, update: InvocationUpdate) -> None:
     if row.status is not Status.INVOKED and not row.has_reached_app:
         lifecycle.report_to_trace(context, update, cause)
         lifecycle.finish(context, update, None, cause)
-    elif row.stop is None:
+    elif row.stop is None and not signals.was_just_cancelled(context, update):
         _stop(context, update, cause)
 
 

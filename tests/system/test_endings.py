@@ -29,7 +29,7 @@ MODULE = "tests.system.test_endings"
 shop, plain = Service("shop"), Service("plain")
 
 
-@shop.handler(private=True)
+@shop.handler
 async def failed(ctx: Context, sku: str, error: TerminalError) -> str:
     return f"{sku} {error.code}"
 

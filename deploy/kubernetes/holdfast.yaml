@@ -104,8 +104,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /ready, port: admin, scheme: HTTPS}
+          readinessProbe: # plain /ready would take all pods out of the Service when their disks fill up together
+            httpGet: {path: "/ready?for=routing", port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           resources: # per process: one core, and a little of others for its disk threads

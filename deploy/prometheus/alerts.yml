@@ -30,7 +30,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't serve every partition; see its /ready"
+          summary: "{{ $labels.instance }} is not ready; its /ready says why"
           runbook: docs/runbook.md#a-node-is-lost
 
       - alert: HoldfastProcessDown

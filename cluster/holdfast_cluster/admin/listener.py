@@ -3,7 +3,9 @@
 ::
 
     GET /health   200 while the process is alive and its disk works; otherwise it should be restarted
-    GET /ready    200 if it can serve every partition; otherwise it should get no clients, and the body explains why
+    GET /ready    200 if it can serve every partition, has disk space, and its public logs take appends; otherwise the
+                  body explains why. With ?for=routing only the first counts: disks and logs tend to fail on all nodes
+                  at once, and a load balancer would then cut off reads, workers and operators too
     GET /metrics  Prometheus text
     GET /version
 """
@@ -15,7 +17,8 @@ import json
 import logging
 import re
 from collections.abc import Callable
-from typing import Literal, NotRequired, Protocol, TypedDict
+from typing import Literal, NamedTuple, NotRequired, Protocol, TypedDict
+from urllib.parse import parse_qs
 
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
@@ -48,14 +51,23 @@ class NodeStatus(Protocol):
     def readiness(self) -> tuple[bool, dict[str, str]]:
         """Return whether the node is ready, and its role in each partition or log."""
 
+    def write_problems(self) -> list[str]:
+        """Describe the full disks and stalled public logs."""
+
     def readings(self) -> list[Reading]: ...
+
+
+class ServerReadiness(NamedTuple):
+    is_ready: bool  # as in `NodeStatus.readiness`, for all processes
+    partitions: dict[str, str]  # the server's role in each
+    problems: list[str]  # as in `NodeStatus.write_problems`
+    processes: dict[str, str] | None = None  # the state of each, if there are several
 
 
 class ServerStatus(Protocol):
     """The combined status of a server that runs several processes."""
 
-    async def readiness(self) -> tuple[bool, dict[str, str], dict[str, str]]:
-        """Return whether all processes are ready, the server's role in each partition, and each process's state."""
+    async def readiness(self) -> ServerReadiness: ...
 
     async def metrics_page(self) -> bytes: ...
 
@@ -71,6 +83,7 @@ class Readiness(TypedDict):
     node: str
     partitions: dict[str, str]
     processes: NotRequired[dict[str, str]]
+    problems: NotRequired[list[str]]
 
 
 class Version(TypedDict):
@@ -99,7 +112,7 @@ class AdminHttp:
         self._rest = rest
         self._readers: list[Responder] = []  # The requests that wait for the metrics page.
         self._rendering: asyncio.Task[tuple[bytes, bytes]] | None = None
-        self._handlers = {
+        self._handlers: dict[bytes, Callable[[Responder], None]] = {
             b"/health": self._health,
             b"/ready": self._ready,
             b"/metrics": self._metrics,
@@ -116,6 +129,8 @@ class AdminHttp:
             responder.refuse(405, f"method {request.method.decode('latin-1')} is not allowed here, use GET")
         elif path not in _FOR_ANY_TOKEN and (caller := http_caller(request)).services is not None:
             responder.refuse(403, caller.needs_all_services(path.decode()))
+        elif path == b"/ready":
+            self._ready_for(request.target.partition(b"?")[2].decode("latin-1"), responder)
         else:
             handler(responder)
 
@@ -125,27 +140,36 @@ class AdminHttp:
         body: Health = {"status": "ok" if failure is None else "failed", "node": node.name, "failure": failure}
         responder.respond(200 if failure is None else 503, JSON_TYPE, json.dumps(body).encode())
 
-    def _ready(self, responder: Responder) -> None:
-        if self._server is None:
-            self._respond_readiness(responder, *self._node.readiness())
+    def _ready_for(self, query: str, responder: Responder) -> None:
+        purposes = parse_qs(query, keep_blank_values=True).get("for")
+        if purposes not in (None, ["routing"]):
+            responder.refuse(400, "the parameter `for` must be `routing`, or be left out")
         else:
-            task = asyncio.create_task(self._server_ready(self._server, responder))
+            self._ready(responder, for_routing=purposes is not None)
+
+    def _ready(self, responder: Responder, for_routing: bool = False) -> None:
+        if self._server is None:
+            found = ServerReadiness(*self._node.readiness(), self._node.write_problems())
+            self._respond_readiness(responder, found, for_routing)
+        else:
+            task = asyncio.create_task(self._server_ready(self._server, responder, for_routing))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _server_ready(self, server: ServerStatus, responder: Responder) -> None:
-        self._respond_readiness(responder, *await server.readiness())
+    async def _server_ready(self, server: ServerStatus, responder: Responder, for_routing: bool) -> None:
+        self._respond_readiness(responder, await server.readiness(), for_routing)
 
-    def _respond_readiness(
-        self, responder: Responder, ready: bool, partitions: dict[str, str], processes: dict[str, str] | None = None
-    ) -> None:
+    def _respond_readiness(self, responder: Responder, found: ServerReadiness, for_routing: bool) -> None:
+        ready = found.is_ready and (for_routing or not found.problems)
         body: Readiness = {
             "status": "ready" if ready else "not ready",
             "node": self._node.name,
-            "partitions": partitions,
+            "partitions": found.partitions,
         }
-        if processes is not None:
-            body["processes"] = processes
+        if found.processes is not None:
+            body["processes"] = found.processes
+        if found.problems:
+            body["problems"] = found.problems
         responder.respond(200 if ready else 503, JSON_TYPE, json.dumps(body).encode())
 
     def _metrics(self, responder: Responder) -> None:

@@ -205,7 +205,7 @@ HTTP_REFUSED = _add("http_connections_refused_total", C, "HTTP connections refus
 REQUESTS_REFUSED = _add(
     "requests_refused_total", C, "Requests without a valid token: unknown, expired or forbidden.", "reason"
 )
-READY = _add("node_ready", G, "1 if the node can serve every partition.")
+READY = _add("node_ready", G, "1 if the node can serve every partition, and neither a disk nor a log is stuck.")
 PROCESS_UP = _add("process_up", G, "Only with several processes: 1 if the process responded to this scrape.", "process")
 CERTIFICATE_EXPIRES = _add(
     "certificate_expires_timestamp_seconds",

@@ -17,6 +17,7 @@ from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_l
 from holdfast_cluster.node.grpc_server import GrpcServer, log_service
 from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
+from holdfast_cluster.node.write_problems import WriteProblems
 from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
 from holdfast_cluster.routing.remote_node import RemoteNodes
@@ -41,6 +42,7 @@ class LogServer:
         self.name = config.node.name
         self.cluster = config.node.cluster
         self.public_logs = PublicLogs(public_log_options(config))
+        self._write_problems = WriteProblems(self.public_logs)
         servicer = LogServicer(self.public_logs, self._grpc_address, lambda: history_of(config, self._fabric))
         self.security = open_security(config)
         self.grpc = GrpcServer(log_service(servicer), tokens=self.security.tokens)
@@ -92,6 +94,9 @@ class LogServer:
         """Return whether every public log has a leader, and this node's role in each."""
         known = {f"log-{log.number}": role(log.serves, log.leader) for log in self.public_logs}
         return bool(known) and NO_LEADER not in known.values(), known
+
+    def write_problems(self) -> list[str]:
+        return self._write_problems.find(self.log)
 
     ingress_url = None
 

@@ -129,7 +129,7 @@ def _backup(backup: NodeBackup) -> Iterator[Reading]:
 
 def _any_node(node: NodeStatus) -> Iterator[Reading]:
     yield Reading(m.BUILD, 1, (VERSION, node.name, node.cluster))
-    yield Reading(m.READY, node.readiness()[0])
+    yield Reading(m.READY, node.readiness()[0] and not node.write_problems())
     for audience, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):
         if tls is not None:
             yield Reading(m.CERTIFICATE_EXPIRES, tls.material.expires_at, (audience,))

@@ -60,6 +60,7 @@ from holdfast_cluster.node.processes.log_proxy import LogProxy
 from holdfast_cluster.node.processes.sibling_status import SiblingStatus
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.node.start_failure import cannot_listen
+from holdfast_cluster.node.write_problems import WriteProblems
 from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
 from holdfast_cluster.public_log.grpc_api import LogServicer
 from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
@@ -181,6 +182,7 @@ class Node:
         self.http = HttpServer("ingress", serve_ingress, _http_limits(config))
         self.grpc_ingress = GrpcIngress(self.ingress, stream_urls, self._history)
         self.public_logs = PublicLogs(public_log_options(config))
+        self._write_problems = WriteProblems(self.public_logs)
         self.maintenance = ReplicaMaintenance(self)
         self.backup: NodeBackup | None = None
         if config.backup.url:
@@ -283,6 +285,9 @@ class Node:
             else role(processor.is_leading, processor.leader, recovered=recovered[number])
             for number, processor in self.processors.items()
         }
+
+    def write_problems(self) -> list[str]:
+        return self._write_problems.find(self.log, self.processors.values())
 
     @property
     def ingress_url(self) -> str:

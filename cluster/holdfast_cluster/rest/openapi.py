@@ -31,7 +31,7 @@ _PROTO_TYPES = {
 }
 _LISTENER_ROUTES: dict[str, tuple[str, Any, tuple[int, ...]]] = {
     "/health": ("Check that the process is alive and that its disk works.", Health, (200, 503)),
-    "/ready": ("Check that the node can serve every partition.", Readiness, (200, 503)),
+    "/ready": ("Check that the node can serve every partition, and take writes.", Readiness, (200, 503)),
     "/version": ("Return the node's release and the versions of the API that it supports.", Version, (200,)),
     "/metrics": ("Return the node's metrics in the text format of Prometheus.", None, (200,)),
 }

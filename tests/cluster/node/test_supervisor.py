@@ -44,13 +44,24 @@ def supervise(tmp_path, monkeypatch):
 STOP_SERVER = f"os.kill({os.getpid()}, signal.SIGTERM); signal.pause()"
 
 
-def test_a_killed_process_is_restarted_however_often(supervise):
-    kills = ["os.kill(os.getpid(), 9)"] * (supervisor.FAILURES_MAX + 1)
+KILLED = "os.kill(os.getpid(), 9)"
+
+
+def test_a_process_that_recovers_between_its_deaths_is_restarted_however_often(supervise, monkeypatch):
+    monkeypatch.setattr(supervisor, "STABLE_SECONDS", 1e-9)
+    kills = [f"os.write(0, b'idle\\n'); os.read(0, 1); {KILLED}"]
+    kills *= supervisor.FAILURES_MAX + 1
     assert supervise(*kills, STOP_SERVER) == (0, len(kills) + 1)
 
 
-def test_the_server_fails_when_a_process_keeps_failing(supervise):
-    assert supervise(*["sys.exit(1)"] * 9) == (1, supervisor.FAILURES_MAX)
+@pytest.mark.parametrize("death", ["sys.exit(1)", "sys.exit(0)", "sys.exit(99)", KILLED])
+def test_the_server_fails_when_a_process_keeps_dying(supervise, death):
+    assert supervise(*[death] * 9, STOP_SERVER) == (1, supervisor.FAILURES_MAX)
+
+
+def test_the_time_for_which_a_process_hangs_is_no_recovery(supervise, monkeypatch):
+    monkeypatch.setattr(supervisor, "STABLE_SECONDS", 1e-9)
+    assert supervise(*[f"signal.sigtimedwait([], 0.01); {KILLED}"] * 9, STOP_SERVER) == (1, supervisor.FAILURES_MAX)
 
 
 def test_the_server_is_refused_when_a_process_cannot_start(supervise):
@@ -63,6 +74,7 @@ def test_the_server_fails_when_a_process_cannot_start_again(supervise):
 
 def test_a_hung_process_is_killed_and_restarted(supervise, monkeypatch, caplog):
     monkeypatch.setattr(supervisor, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(supervisor, "FAILURES_MAX", 50)
     # On a stalled machine any start may be killed too, so only the end and the reason are certain.
     code, _ = supervise("signal.pause()", *["sys.exit(2)"] * 50)
     assert code == 2

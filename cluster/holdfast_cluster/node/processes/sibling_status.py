@@ -8,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from holdfast_cluster.admin.listener import LEADING, NodeStatus
+from holdfast_cluster.admin.listener import LEADING, NodeStatus, ServerReadiness
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.metrics.catalog import PROCESS_UP, Reading
@@ -38,20 +38,21 @@ class SiblingStatus:
         self._node = node
         self._process = process
 
-    async def readiness(self) -> tuple[bool, dict[str, str], dict[str, str]]:
-        """Return whether all processes are ready, the server's role in each partition, and each process's state."""
+    async def readiness(self) -> ServerReadiness:
         responses = await self._ask_siblings(READINESS, READINESS_SECONDS_MAX)
         ready, roles = self._node.readiness()
+        problems = self._node.write_problems()
         states = {self._node.name: "ready" if ready else "not ready"}
         for name, response in responses.items():
             if response is None:
                 states[name] = "not responding"
                 continue
-            ready, own_roles = msgspec.json.decode(response, type=tuple[bool, dict[str, str]])
+            ready, own_roles, own_problems = msgspec.json.decode(response, type=tuple[bool, dict[str, str], list[str]])
+            problems += [f"{name}: {problem}" for problem in own_problems]
             states[name] = "ready" if ready else "not ready"
             roles |= {partition: role for partition, role in own_roles.items() if roles.get(partition) != LEADING}
         by_number = dict(sorted(roles.items(), key=lambda item: int(item[0])))
-        return set(states.values()) == {"ready"}, by_number, states
+        return ServerReadiness(set(states.values()) == {"ready"}, by_number, problems, states)
 
     async def metrics_page(self) -> bytes:
         from holdfast_cluster.metrics.metrics import merge_pages  # Imported on first use, to speed up the start.
@@ -63,7 +64,7 @@ class SiblingStatus:
         return await asyncio.to_thread(merge_pages, [own, *filter(None, responses.values())])
 
     async def _own_readiness(self, _: bytes) -> bytes:
-        return msgspec.json.encode(self._node.readiness())
+        return msgspec.json.encode((*self._node.readiness(), self._node.write_problems()))
 
     async def _own_page(self, more: list[Reading]) -> bytes:
         from holdfast_cluster.metrics.metrics import page

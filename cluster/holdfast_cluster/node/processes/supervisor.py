@@ -39,9 +39,11 @@ PROCESS_COMMAND = (sys.executable, "-P", "-m", "holdfast_cluster.node.processes.
 RESTART_SECONDS_MIN = 0.1
 RESTART_SECONDS_MAX = 10.0
 STABLE_SECONDS = 60.0
-"""A process that has run for this long restarts with the shortest delay again."""
+"""A process that has sent reports for this long has recovered: its earlier failures no longer count."""
 FAILURES_MAX = 5
-"""The server exits when a process reports this many fatal errors in a row, for example because its disk is broken."""
+"""The server exits when a process ends this many times in a row, for example because its disk is broken or the kernel
+kills it for lack of memory. Otherwise the server would look alive to its own supervisor, with partitions missing.
+"""
 CHECK_SECONDS = 1.0
 SILENT_CHECKS_MAX = 60
 """A process is killed after this many checks without a report, because it still receives its share of connections.
@@ -116,6 +118,7 @@ class _Child:
         self.process = process
         self.writer = writer
         self.idle = False
+        self.started_at = self.reported_at = asyncio.get_running_loop().time()
 
     def send_signal(self, number: signal.Signals) -> None:
         with suppress(ProcessLookupError):  # It has just exited.
@@ -157,14 +160,13 @@ class Supervisor:
 
     async def _supervise(self, number: int) -> None:
         """Keep one process running until the server stops or the process retires."""
-        loop, name = asyncio.get_running_loop(), process_name(self._config.node.name, number)
+        name = process_name(self._config.node.name, number)
         delay, failures = RESTART_SECONDS_MIN, 0
         while not self._stopping.is_set():
-            started = loop.time()
-            code = await self._run_once(number)
-            if loop.time() - started >= STABLE_SECONDS:
+            code, healthy_seconds = await self._run_once(number)
+            if healthy_seconds >= STABLE_SECONDS:
                 delay, failures = RESTART_SECONDS_MIN, 0
-            failures += code == EXIT_FAILED
+            failures += 1
             if code == EXIT_RETIRED:
                 await self._delete_directory(number)
                 logger.info("process %s has retired", name)
@@ -184,8 +186,9 @@ class Supervisor:
                     await asyncio.wait_for(self._stopping.wait(), delay)
                 delay = min(2 * delay, RESTART_SECONDS_MAX)
 
-    async def _run_once(self, number: int) -> int:
-        """Run a process until it exits, and return its exit code, or the negated signal that killed it."""
+    async def _run_once(self, number: int) -> tuple[int, float]:
+        """Run a process until it exits. Return its exit code, or the negated signal that killed it, and the time from
+        its start to its last report."""
         sockets = f"/proc/self/fd/{self._directory}"
         layout = ProcessLayout(self._config, number, tuple(self._numbers), sockets, os.getpid())
         ours, theirs = socket.socketpair()
@@ -199,7 +202,7 @@ class Supervisor:
         except OSError as error:
             logger.error("process %s can't be started: %s", layout.name, error)
             writer.close()
-            return EXIT_FAILED
+            return EXIT_FAILED, 0.0
         logger.info("process %s has pid %d", layout.name, process.pid)
         child = self._children[number] = _Child(process, writer)
         if self._stopping.is_set():
@@ -209,7 +212,7 @@ class Supervisor:
         writer.close()
         del self._children[number]
         self._release_idle_children()
-        return code
+        return code, child.reported_at - child.started_at
 
     async def _read_reports(self, layout: ProcessLayout, child: _Child, reader: asyncio.StreamReader) -> None:
         """Handle a process's reports until it exits, and kill it if it stops sending them."""
@@ -227,7 +230,7 @@ class Supervisor:
                 continue
             if not line:
                 return
-            silent_checks = 0
+            silent_checks, child.reported_at = 0, asyncio.get_running_loop().time()
             self._handle(layout.number, child, Report(line))
 
     def _handle(self, number: int, child: _Child, report: Report) -> None:

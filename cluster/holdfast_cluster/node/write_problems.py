@@ -1,0 +1,40 @@
+"""Finds the reasons why a node's disk or public logs take no writes, for ``/ready``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.public.public_log import PublicLog
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+
+STALLED_SECONDS = 5.0
+"""A public log is stalled if its leader has committed nothing for this long, although entries wait."""
+
+
+class WriteProblems:
+    """It samples the logs when it is asked, so that appends pay nothing. A stall therefore takes two probes to show."""
+
+    def __init__(self, logs: Iterable[PublicLog]) -> None:
+        """``logs`` yields the public logs that the node hosts at the time."""
+        self._logs = logs
+        self._waiting: dict[int, tuple[int, float]] = {}  # by log with waiting entries: its commit index, since when
+
+    def find(self, log: LogNode | None, processors: Iterable[PartitionProcessor] = ()) -> list[str]:
+        found = [] if log is None or log.full is None else [f"the disk of the log is full: {log.full}"]
+        found += [problem for processor in processors if (problem := processor.tables_full) is not None]
+        return [*found, *self._stalled_logs()]
+
+    def _stalled_logs(self) -> Iterator[str]:
+        now, before, self._waiting = time.monotonic(), self._waiting, {}
+        for log in self._logs:
+            group = log.group
+            if not log.serves and log.leader is None:
+                yield f"log {log.number} has no leader"
+            elif group.is_leader and group.last_index > group.commit_index:
+                index, since = before.get(log.number, (None, now))
+                since = since if index == group.commit_index else now
+                self._waiting[log.number] = group.commit_index, since
+                if now - since >= STALLED_SECONDS:
+                    yield f"log {log.number} has committed nothing for {now - since:.0f} s, although appends wait"

@@ -528,6 +528,7 @@ class Node:
         invoker = Invoker(
             host, self.sessions, lambda: self.deployments.catalog, options, counts=self.attempts,
             http=self.http_endpoints, spans=self.traces, capacity=self._app_capacity,
+            catch_up=self.deployments.catch_up,
         )  # fmt: skip
         self.invokers[partition] = invoker
         return invoker

@@ -492,6 +492,16 @@ async def test_an_unknown_handler_or_deployment_fails_the_attempt(bench: Bench) 
     assert not bench.endpoint.opened
 
 
+async def test_an_attempt_waits_for_a_newer_catalog_before_its_handler_counts_as_unknown(bench: Bench) -> None:
+    current, bench.catalog, waiting = bench.catalog, Catalog.of([]), []
+    bench.invoker._catch_up = waiting.append
+    row = bench.row()
+    bench.start(row, INPUT)
+    bench.catalog = current
+    waiting.pop()()
+    await bench.until(lambda: bench.endpoint.opened)
+
+
 async def test_a_journal_frame_above_the_endpoints_limit_fails_the_attempt(bench: Bench) -> None:
     bench.endpoint.hello = ep.Hello(
         session_version=1, stream_credit_bytes=10**6, session_credit_bytes=10**6, frame_bytes_max=1_000

@@ -305,6 +305,8 @@ class Attempt:
             return False
         capacity = self._capacity
         if capacity is not None and capacity.is_watching and not capacity.may_run(self):
+            if self.turns is not None:
+                self.turns.report_held_up()
             return False
         try:
             if self._deferred:

@@ -206,6 +206,11 @@ class AttemptTurns:
             self._enqueue(turn, self._owner.advance)
         return turn.phase is Phase.RUNNING
 
+    def report_held_up(self) -> None:
+        """Report that the replay waits for capacity. The node would blame a suspect that stays silent."""
+        if HANDLER_CODE in self._unproven and not (self._turns or self._isolation.serves_one_request):
+            self.send(ep.Running(step=HANDLER_CODE))
+
     def hurry(self) -> None:
         """Let the replay start without waiting any longer, because the attempt is to suspend."""
         turn = self._turns.get(HANDLER_CODE)

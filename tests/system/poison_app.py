@@ -1,0 +1,39 @@
+"""An app whose step ends the process at once for some inputs. It runs as a worker, or under an ASGI server."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+
+from holdfast import Context, RetryPolicy, Service, TerminalError, asgi, serve
+
+jobs = Service("jobs", retry=RetryPolicy(initial_interval=0.05, max_attempts=2), on_max_attempts="kill")
+
+
+def convert(name: str) -> str:
+    with open(os.environ["BEGUN"], "a") as file:
+        file.write(f"{name}\n")
+    if name.startswith("poison"):
+        os._exit(13)
+    time.sleep(0.3)
+    return "done"
+
+
+@jobs.handler
+async def run(ctx: Context, name: str) -> str:
+    try:
+        return await ctx.step(retry=RetryPolicy(max_attempts=2))(convert, name)
+    except TerminalError:
+        return "gave up"
+
+
+@jobs.handler(retry=RetryPolicy(initial_interval=0.05, max_attempts=70))
+async def batch(ctx: Context, names: list[str]) -> list[str]:
+    return await asyncio.gather(*(ctx.call(run, name) for name in names))
+
+
+app = asgi.app([jobs])
+
+if __name__ == "__main__":
+    serve([jobs])

@@ -1,0 +1,65 @@
+"""Inputs that end a real process the moment their step is called, among healthy jobs, on each transport."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from examples.demo.processes import Process, free_ports
+from tests.cluster.real_node import start_node
+from tests.system import poison_app
+from tests.waiting import eventually
+
+MODULE = poison_app.__name__
+NAMES = ["a", "b", "poison1", "c", "d", "poison2", "e", "f"]
+SERVERS = {
+    "uvicorn": f"uvicorn {MODULE}:app --no-access-log --host 127.0.0.1 --port {{port}}",
+    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --bind 127.0.0.1:{{port}}",
+}
+
+
+@pytest.mark.slow(20)
+@pytest.mark.parametrize(
+    "transport",
+    ["worker", *(pytest.param(each, marks=pytest.mark.long) for each in ("worker of two", "two nodes", *SERVERS))],
+)
+def test_only_the_poison_inputs_give_up(transport, tmp_path):
+    node = start_node(tmp_path, *(("--processes", "2") if transport == "two nodes" else ()))
+    port, environment = free_ports(1), {"BEGUN": str(tmp_path / "begun")}
+    if transport not in SERVERS:
+        environment |= {"HOLDFAST_CONNECT": node.address, "HOLDFAST_VERSION": "v1"}
+    if transport == "worker of two":
+        environment["HOLDFAST_CONCURRENCY"] = "2"
+    command = [sys.executable, "-m", *SERVERS.get(transport, MODULE).format(port=port).split()]
+    app = Process("app", command, tmp_path / "app.log", environment)
+
+    def restart_until_done() -> bool:
+        if not app.is_alive():
+            app.start()
+        return result.done()
+
+    with ThreadPoolExecutor(1) as caller:
+        try:
+            app.start()
+            if transport in SERVERS:
+                register = [
+                    "deployments",
+                    "register",
+                    f"http://127.0.0.1:{port}",
+                    *["--http1"] * (transport == "uvicorn"),
+                ]
+                eventually(lambda: node.cli(*register).code == 0, "the app is registered")
+            eventually(lambda: node.json("deployments", "list")["deployments"], "the app is known")
+            result = caller.submit(node.done, "call", "jobs/batch", json.dumps(NAMES))
+            eventually(restart_until_done, "the batch has ended", 180)
+        finally:
+            app.kill()
+            node.process.stop()
+    assert json.loads(result.result()) == ["gave up" if name.startswith("poison") else "done" for name in NAMES]
+    begun = Counter((tmp_path / "begun").read_text().split())
+    print(begun)
+    assert max(begun.values()) <= 4

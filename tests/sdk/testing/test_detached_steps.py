@@ -431,3 +431,27 @@ async def test_a_kill_reaches_a_step_whose_process_has_not_noticed_that_its_node
         await pass_time(engine, 1)
         submit(engine, c.Kill, handle.id)
         await until(lambda: gate.stopped == 1)
+
+
+async def test_a_failure_whose_report_was_lost_is_reported_again_before_its_retry() -> None:
+    """Otherwise the count would be lost with this process, or if it handed the attempt back."""
+    gate, executions = Gate(), []
+
+    async def fails() -> None:
+        await gate.waits()
+        executions.append(None)
+        raise ValueError(f"failure {len(executions)}")
+
+    service, do = serving(fails, {"retry": RetryPolicy(max_attempts=2, initial_interval=60, max_interval=60)})
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        lose_frames(engine)
+        gate.open.set()
+        await until(lambda: executions)
+        await pass_time(engine, 0)
+        await interrupt(engine, "node")
+        await pass_time(engine, 5)
+        assert (len(executions), [each.failures for each in row_of(engine, handle.id).failed_steps]) == (1, [1])
+        await engine.crash("app")
+        with pytest.raises(TerminalError, match="failed 2 times, the last time with ValueError: failure 2"):
+            await handle.result()

@@ -203,8 +203,8 @@ class AttemptSteps:
 
     @property
     def is_executing(self) -> bool:
-        """Whether ending the attempt now could interrupt a step."""
-        return any(
+        """Whether ending the attempt now could interrupt a step, or lose a result that is not recorded yet."""
+        return any(not step.is_settled for step in self._proposed) or any(
             step.phase is AWAITING_START or (step.phase is RUNNING and not _awaits_task(step))
             for step in self.executing
         )
@@ -258,8 +258,12 @@ class AttemptSteps:
             new = unmatched[old.completion_id]
             if old.phase is CANCELLED:
                 new.set_start_token(old.start_token)
-            elif old.phase is BACKING_OFF and old.failures > new.failures:  # The report of its last failure was lost.
+            elif old.error and old.failures > new.failures and not new.is_settled:
+                # The report of its last failure was lost; `resume_adopted` repeats it.
                 new.restore_failures(old.failures, self._elapsed_ms(old))
+                new.back_off(self._executor.now_ms(), error=old.error)
+                self._backing_off[new.completion_id] = unmatched.pop(new.completion_id)
+                self.executing.add(new)
         self._adopted = move_items([old for old in same if old.phase in _ADOPTABLE], self._owner)
         for step in set(detached).difference(self._adopted):
             self._executor.cancel(step)
@@ -273,6 +277,8 @@ class AttemptSteps:
         """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
         if self._adopted and self._owner.node_retries_steps:
             self._owner.send_report(ep.StepReport(resumed=True))
+        for step in [step for step in self._backing_off.values() if step.error]:
+            self._report_failure(step)
         for step in self._adopted:
             if step not in self.executing:
                 return  # The failure of another step has ended the attempt.
@@ -498,7 +504,7 @@ class AttemptSteps:
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self.executing:
             if detach and (step.phase in _ADOPTABLE or step.completion_id in self._backing_off):
-                retained.append(step)  # Of a step that backs off, only the number of its failures is passed on.
+                retained.append(step)  # Of a step that backs off, only its failures are passed on.
             else:
                 self._executor.cancel(step)
                 if detach and step.start_token:
@@ -698,19 +704,24 @@ class AttemptSteps:
         if step.is_settled:  # A replay would not start it again either.
             self._drop(step)
             return
-        step.back_off(self._executor.now_ms())
+        message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
+        if step.phase is CANCELLED:
+            return  # An observer of the failure has ended the attempt.
+        step.back_off(self._executor.now_ms(), error=message.SerializeToString())
         self._backing_off[step.completion_id] = step
         self._release_permit(step)
-        message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
+        self._report_failure(step)
+        self._owner.step_stopped()
+
+    def _report_failure(self, step: Step) -> None:
         report = ep.StepReport(
             step=step.completion_id,
             failures=step.failures,
             elapsed_ms=self._elapsed_ms(step),
-            error=message.SerializeToString(),
+            error=step.error,
             others_run=len(self.executing) > len(self._backing_off),
         )
         self._owner.send_report(report)
-        self._owner.step_stopped()
 
     def _drop(self, step: Step) -> None:
         """Forget a step that has no result, and whose result the handler no longer waits for."""

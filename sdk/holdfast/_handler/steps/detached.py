@@ -20,7 +20,7 @@ from typing import Protocol
 
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import BACKING_OFF, CANCELLED, RUNNING, Cancellable, Step
+from holdfast._handler.steps.step import CANCELLED, RUNNING, Cancellable, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
 
@@ -90,7 +90,7 @@ class DetachedSteps:
     @property
     def awaits_adoption(self) -> bool:
         """Whether work would be lost or repeated if the process ended now."""
-        return any(step.phase is not BACKING_OFF for entry in self._entries.values() for step in entry.steps)
+        return bool(self._entries)
 
     @property
     def invocations(self) -> int:

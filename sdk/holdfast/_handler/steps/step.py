@@ -250,6 +250,7 @@ class Step(msgspec.Struct, eq=False):
     execution: StepExecution | None = None  # from QUEUED to FINISHED
     outcome: tuple[Any, BaseException | None] | None = None  # in FINISHED, while it is detached
     retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
+    error: bytes = b""  # in BACKING_OFF: its last failure as an ErrorMessage, unless the node had recorded that
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
 
@@ -326,15 +327,15 @@ class Step(msgspec.Struct, eq=False):
         self._enter(PROPOSED)
         self.proposal, self.execution, self.start_token = frame, None, 0
 
-    def back_off(self, now_ms: int, timer: Cancellable | None = None) -> None:
+    def back_off(self, now_ms: int, timer: Cancellable | None = None, error: bytes = b"") -> None:
         self._enter(BACKING_OFF)
-        self.execution, self.retry_timer = None, timer
+        self.execution, self.retry_timer, self.error = None, timer, error
         if not self.started_ms:
             self.started_ms = now_ms
 
     def end_back_off(self) -> None:
         self._enter(ISSUED)
-        self.retry_timer = None
+        self.retry_timer, self.error = None, b""
 
     def cancel(self) -> None:
         """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""

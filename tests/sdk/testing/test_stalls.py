@@ -16,7 +16,12 @@ from tests.waiting import until
 
 
 def thaw(engine: Engine, frozen_seconds: float) -> None:
-    engine._driver.app.steps.stalls._ticked_at = asyncio.get_running_loop().time() - frozen_seconds
+    """Move the last tick into the past."""
+    watched = engine._driver.app.steps.stalls
+    watched._tick()
+    watched._timer.cancel()
+    watched._ticked_at -= frozen_seconds
+    watched.clear_until -= frozen_seconds
 
 
 async def test_a_silence_is_announced_before_the_function_is_called_and_ends_with_the_step(monkeypatch) -> None:

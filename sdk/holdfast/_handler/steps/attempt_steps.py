@@ -550,7 +550,7 @@ class AttemptSteps:
             error = self._report_execution(step, error)
             if step.phase is CANCELLED:
                 return  # The codec has failed on the step's progress, which ended the attempt.
-        if step.thread_runs:  # It has timed out, or an interceptor has stopped waiting for it.
+        if (error is not None or step.around is not None) and step.thread_runs:  # Nothing waits for it any more.
             self._owner.report_thread(step)
         try:
             if error is None:

@@ -31,7 +31,7 @@ from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources, needed_by
 from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import AWAITING_START, CANCELLED, Step, StepDone
+from holdfast._handler.steps.step import CANCELLED, Step, StepDone
 from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
 from holdfast.errors import UsageError
 
@@ -184,44 +184,37 @@ class Execution:
             self._ask()
         else:
             self._reserved = job = Job(self._step.function)
-            self._reserve(job, self._ask)
-
-    def _reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> None:
-        threads = self._facilities.threads
-        if threads.reserve(job, on_reserved):
-            self._facilities.on_wait(self._step, threads)
+            if self._facilities.threads.reserve(job, self._ask):
+                self._facilities.on_wait(self._step, self._facilities.threads)
 
     def _ask(self, job: Job | None = None) -> None:
         """Begin now that the step has all that it needs, unless the handler or the holder objects."""
         step = self._step
-        assert step.holder is not None, "only a step that has begun is detached"
-        if step.is_settled:
+        if step.future is not None and step.future.done():
             self.refuse_start(NotBegun())
-        elif step.holder.may_begin(step):
-            self.permit_start()
+        elif step.holder is not None and step.holder.may_begin(step):
+            self._begin()
 
     def permit_start(self) -> None:
-        step, facilities, job = self._step, self._facilities, self._reserved
-        if delay := facilities.stalls.delay_seconds():
-            facilities.loop.call_later(delay, self._permit_start_late)
-            return
-        if step.phase is AWAITING_START and step.is_settled:
-            self.refuse_start(NotBegun())
-            return
-        step.begin(facilities.now_ms())
-        if job is None:
-            self._run_task(self._call_async(step.kwargs, monotonic()))
-            return
-        self._reserved, self._call = None, _ThreadCall(job)
-        facilities.threads.run(job, partial(self._call.run, step, self._context, step.kwargs, None), self._returned)
-
-    def _permit_start_late(self) -> None:
         if self._step.phase is CANCELLED:
             return
         if self._step.is_settled:
             self.refuse_start(NotBegun())
         else:
-            self.permit_start()
+            self._begin()
+
+    def _begin(self) -> None:
+        step, facilities, now = self._step, self._facilities, monotonic()
+        if now >= facilities.stalls.clear_until and (delay := facilities.stalls.delay_seconds()):
+            facilities.loop.call_later(delay, self.permit_start)
+            return
+        step.begin(facilities.now_ms())
+        if (job := self._reserved) is None:
+            self._task = task = facilities.loop.create_task(self._call_async(step.kwargs, now), context=self._context)
+            task.add_done_callback(self._task_ended)
+            return
+        self._reserved, self._call = None, _ThreadCall(job)
+        facilities.threads.run(job, partial(self._call.run, step, self._context, step.kwargs, None), self._returned)
 
     def refuse_start(self, error: BaseException) -> None:
         self._release_thread()
@@ -323,7 +316,7 @@ class GuardedExecution(Execution):
     def start(self) -> None:
         self._run_task(self._within_limit(monotonic()))
 
-    def permit_start(self) -> None:
+    def _begin(self) -> None:
         self._decision.set_result(None)
 
     def refuse_start(self, error: BaseException) -> None:
@@ -380,7 +373,8 @@ class GuardedExecution(Execution):
     async def _reserve_thread(self) -> Job:
         if self._reserved is None:
             self._reserved, is_reserved = Job(self._step.function), asyncio.Event()
-            self._reserve(self._reserved, lambda _: is_reserved.set())
+            if self._facilities.threads.reserve(self._reserved, lambda _: is_reserved.set()):
+                self._facilities.on_wait(self._step, self._facilities.threads)
             try:
                 await is_reserved.wait()
             except asyncio.CancelledError:

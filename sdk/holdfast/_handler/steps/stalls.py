@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from math import ceil, inf
+from time import monotonic
 
 TICK_SECONDS = 1.0
 STALL_SECONDS_MIN = 3.0
@@ -31,6 +32,8 @@ class Stalls:
         self._announced_seconds = 0.0
         self._ticked_at = inf
         self._caught_up_at = 0.0
+        self.clear_until = inf
+        """Before this monotonic time, `delay_seconds` certainly returns 0."""
         self._last_stall_seconds = 0.0
 
     def watch(self, announce: Callable[[int], None]) -> None:
@@ -41,11 +44,11 @@ class Stalls:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._announce, self._ticked_at = None, inf
+        self._announce, self._ticked_at, self.clear_until = None, inf, inf
 
     def expect(self, execution: object, timeout_seconds: float) -> None:
         """Announce an execution that is about to begin, unless an earlier announcement covers it."""
-        self._deadlines[execution] = self._loop.time() + timeout_seconds
+        self._deadlines[execution] = monotonic() + timeout_seconds
         if timeout_seconds > self._announced_seconds:
             self._send(timeout_seconds)
 
@@ -54,7 +57,7 @@ class Stalls:
 
     def delay_seconds(self) -> float:
         """Return how long a step must wait before it begins. That is 0, except just after a stall."""
-        now = self._loop.time()
+        now = monotonic()
         if now - self._ticked_at >= STALL_SECONDS_MIN:
             self._last_stall_seconds, self._ticked_at = now - self._ticked_at, now
             self._caught_up_at = now + CATCH_UP_SECONDS
@@ -66,8 +69,9 @@ class Stalls:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
-        self.delay_seconds()
-        self._ticked_at = now = self._loop.time()
+        is_catching_up = self.delay_seconds() > 0
+        self._ticked_at = now = monotonic()
+        self.clear_until = 0.0 if is_catching_up else now + STALL_SECONDS_MIN
         if self._deadlines or self._announced_seconds:
             self._send(max(0.0, max(self._deadlines.values(), default=0.0) - now))
 

@@ -288,21 +288,24 @@ class Step(msgspec.Struct, eq=False):
     # ---------------------------------------------------------------- transitions
 
     def _enter(self, phase: StepPhase) -> None:
-        assert phase in TRANSITIONS[self.phase], f"step {self.name!r} can't go from {self.phase.name} to {phase.name}"
+        """The four transitions that every step makes repeat these lines, to save the call."""
+        assert phase in TRANSITIONS[self.phase], self.phase
         self.phase = phase
 
     def await_permit(self) -> None:
         self._enter(AWAITING_PERMIT)
 
     def queue(self, holder: StepHolder, execution: StepExecution) -> None:
-        self._enter(QUEUED)
+        assert QUEUED in TRANSITIONS[self.phase], self.phase
+        self.phase = QUEUED
         self.holder, self.execution = holder, execution
 
     def await_start(self) -> None:
         self._enter(AWAITING_START)
 
     def begin(self, now_ms: int) -> None:
-        self._enter(RUNNING)
+        assert RUNNING in TRANSITIONS[self.phase], self.phase
+        self.phase = RUNNING
         if not self.started_ms:
             self.started_ms = now_ms
 
@@ -310,21 +313,23 @@ class Step(msgspec.Struct, eq=False):
         """Pass the execution's outcome to the holder, or keep it for the attempt that adopts the step."""
         if self.phase is CANCELLED:
             return  # An observer of the execution has ended the attempt.
-        self._enter(FINISHED)
+        assert FINISHED in TRANSITIONS[self.phase], self.phase
+        self.phase = FINISHED
         if self.start_token and self.has_begun:
             self.start_token = 0
         if self.turn is not None:
             self._end_turn(is_survived=self.has_begun or self.policy.at_most_once or isinstance(error, TerminalError))
+            if self.phase is CANCELLED:
+                return  # Reporting the turn's end has ended the attempt.
         holder, self.holder = self.holder, None
-        if self.phase is CANCELLED:
-            return  # Reporting the turn's end has ended the attempt.
         if holder is None:
             self.outcome = (value, error)
         else:
             holder.step_finished(self, value, error)
 
     def propose(self, frame: bytes) -> None:
-        self._enter(PROPOSED)
+        assert PROPOSED in TRANSITIONS[self.phase], self.phase
+        self.phase = PROPOSED
         self.proposal, self.execution, self.start_token = frame, None, 0
 
     def back_off(self, now_ms: int, timer: Cancellable | None = None, error: bytes = b"") -> None:

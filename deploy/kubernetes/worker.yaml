@@ -69,3 +69,27 @@ spec: # without `replicas`, which the autoscaler sets
           secret: {secretName: orders-token, defaultMode: 288} # 0440
         - name: health
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
+---
+# Needs an adapter that offers Prometheus's series as external metrics, such as prometheus-adapter. Each node reports its
+# own part of the queue, and the autoscaler adds up the series that the selector matches.
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: orders-v1
+  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: orders-v1}
+  minReplicas: 2 # at least 1: without any worker, invocations back off and the queue is empty
+  maxReplicas: 20
+  metrics:
+    - type: External
+      external:
+        metric:
+          name: holdfast_queue_length
+          selector: {matchLabels: {version: orders-v1}}
+        target: {type: AverageValue, averageValue: "50"} # queued invocations for each pod
+  behavior:
+    scaleDown: # An empty queue does not mean that the workers are idle, so remove them slowly.
+      stabilizationWindowSeconds: 300
+      policies:
+        - {type: Pods, value: 1, periodSeconds: 60}

@@ -151,7 +151,7 @@ class IngressConfig(Section, frozen=True):
         Meta(
             ge=1,
             le=1_000_000_000,
-            description="New invocations of one service that may wait for a slot in one partition; more get a 429.",
+            description="New invocations of one service that may be queued in one partition; more get a 429.",
         ),
     ] = 100_000
     body_max_bytes: Annotated[
@@ -300,8 +300,8 @@ class InvokerConfig(Section, frozen=True):
         Meta(
             ge=1,
             le=1_000_000,
-            description="Handlers that run at once per partition; more are queued. Each service may run 1% of this "
-            "even while others take it all.",
+            description="Handlers that run at once per partition; more are queued. Each service may run 1% of this, "
+            "and at least one, even while others take it all.",
         ),
     ] = 1_000
     eager_state_max_bytes: Annotated[

@@ -210,7 +210,7 @@ def _queues(node: MeteredNode) -> Iterator[Reading]:
     services = dict(islice(node.catalog.services.items(), HANDLERS_MAX))
     lengths = {(name, version_of(service.deployment)): 0 for name, service in services.items()}
     ages, now_ms = dict.fromkeys(lengths, 0.0), time.time() * 1000
-    for queue in local_queues(node.invokers.values(), node.sessions):
+    for queue in local_queues(node):
         labels = (queue.service if queue.service in services else "other", queue.version)
         lengths[labels] = lengths.get(labels, 0) + queue.length
         ages[labels] = max(ages.get(labels, 0.0), (now_ms - queue.oldest_at_ms) / 1000)

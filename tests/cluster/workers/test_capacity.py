@@ -272,6 +272,17 @@ async def test_a_new_worker_takes_what_it_has_room_for_and_operators_see_the_res
             await until(lambda: len(second.begun) == 19)
 
 
+async def test_work_that_has_no_worker_is_shown_as_queued(node):
+    jobs = Jobs()
+    async with served(node, "worker", jobs):
+        pass
+    ids = await send(node, jobs, "async_job", *numbered(3))
+    await queued(node, jobs, 3)
+    async with served(node, "worker", jobs, concurrency=1):
+        assert await results(node, ids) == numbered(3)
+    assert await sql(node, f"SELECT * FROM queues WHERE service = '{jobs.name}'") == []
+
+
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_a_flood_that_waits_for_threads_holds_up_no_handler_that_needs_none(node, transport):
     jobs, other = Jobs(), Jobs()

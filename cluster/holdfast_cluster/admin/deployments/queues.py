@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Protocol
 
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.workers import version_at
 
 NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
+NO_PROCESS = "no process of its app is connected"
+
+
+class QueueingNode(Protocol):
+    @property
+    def catalog(self) -> Catalog: ...
+    @property
+    def invokers(self) -> Mapping[int, Invoker]: ...
+    @property
+    def sessions(self) -> EndpointSessions: ...
+    @property
+    def stalled(self) -> Mapping[int, StalledInvocations]: ...
 
 
 def version_of(deployment: Deployment) -> str:
@@ -18,18 +33,38 @@ def version_of(deployment: Deployment) -> str:
     return version_at(deployment.address) or deployment.address
 
 
-def local_queues(invokers: Iterable[Invoker], sessions: EndpointSessions) -> list[pb.Queue]:
-    parts: list[pb.Queue] = []
-    for invoker in invokers:
+def local_queues(node: QueueingNode) -> list[pb.Queue]:
+    parts = list(_without_process(node))
+    for invoker in node.invokers.values():
         for lane in invoker.queue_readings():
             part = pb.Queue(service=lane.service, length=lane.length, oldest_at_ms=lane.oldest_ms)
             part.reason = lane.reason or NO_SLOT
             if lane.deployment is not None:
                 part.deployment_id, part.version = lane.deployment.id, version_of(lane.deployment)
-                if (capacity := sessions.capacity_at(lane.deployment.address)) is not None:
+                if (capacity := node.sessions.capacity_at(lane.deployment.address)) is not None:
                     part.capacity, part.free_capacity = capacity
             parts.append(part)
     return merged_queues(parts)
+
+
+def _without_process(node: QueueingNode) -> Iterator[pb.Queue]:
+    """Yield the invocations that back off while their service's latest deployment has no process.
+
+    The invoker does not hold them, but an autoscaler must see them to start the first worker."""
+    for stalled in node.stalled.values():
+        for (name, _), stalls in stalled.handlers.items():
+            service = node.catalog.services.get(name)
+            if service is None or not stalls.unreachable or service.deployment.http is not None:
+                continue
+            if not node.sessions.processes_at(service.deployment.address):
+                yield pb.Queue(
+                    service=name,
+                    deployment_id=service.deployment.id,
+                    version=version_of(service.deployment),
+                    length=len(stalls.unreachable),
+                    oldest_at_ms=min(stalls.unreachable.values()),
+                    reason=NO_PROCESS,
+                )
 
 
 def merged_queues(parts: Iterable[pb.Queue]) -> list[pb.Queue]:

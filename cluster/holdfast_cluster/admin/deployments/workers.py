@@ -28,7 +28,7 @@ SDK_CHARACTERS_MAX = 200
 
 def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
     """Return this node's workers and queues. Of each version, only the name and the workers are set."""
-    response = pb.ListWorkersResponse(queues=local_queues(node.invokers.values(), node.sessions))
+    response = pb.ListWorkersResponse(queues=local_queues(node))
     for pool in node.sessions.worker_pools.values():
         response.versions.add(version=pool.version).workers.extend(
             pb.Worker(

@@ -20,7 +20,6 @@ from holdfast_proto.framing import MessageType as M
 HELD_FRAMES_MAX = 16
 HELD_BYTES_MAX = 16 * 1024
 """Held frames get no credit, so they must stay far below any window."""
-_RUN = int(M.RUN)
 _HOLDABLE = frozenset(map(int, (M.RUN, M.SET_STATE, M.CLEAR_STATE, M.GET_EAGER_STATE)))
 
 
@@ -35,9 +34,9 @@ class HeldRuns:
         self._timer: asyncio.TimerHandle | None = None
 
     def hold(self, attempt: Attempt, received: Received) -> bool:
-        """Hold the frames of a flush if they only lead up to a step, and return whether they are held."""
+        """Hold the frames of a flush that ends with a Run if they only lead up to it. Return whether they are held."""
         frames = received.stored
-        if not 0 < len(frames) <= HELD_FRAMES_MAX or frames[-1].type != _RUN or received.size > HELD_BYTES_MAX:
+        if received.ended or len(frames) > HELD_FRAMES_MAX or received.size > HELD_BYTES_MAX:
             return False
         if received.acks or received.logged or attempt.trace is not None or not self._interval_seconds:
             return False  # A trace takes the step's start from the time of its command.

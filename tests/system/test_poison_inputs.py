@@ -61,5 +61,4 @@ def test_only_the_poison_inputs_give_up(transport, tmp_path):
             node.process.stop()
     assert json.loads(result.result()) == ["gave up" if name.startswith("poison") else "done" for name in NAMES]
     begun = Counter((tmp_path / "begun").read_text().split())
-    print(begun)
-    assert max(begun.values()) <= 4
+    assert max(begun["poison1"], begun["poison2"]) in (2, 3)  # 3 if a slow start made the suspects lose patience.

@@ -30,6 +30,8 @@ from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame
 
 PATIENCE_MS = 4_000
 """After its first crash, a suspect waits for others for this to twice this time, depending on its id."""
+WAVE_GAP_MS = 10_000
+"""Suspects of one crash that arrive at most this far apart share their patience."""
 PATIENCE_FACTOR = 5
 PATIENCE_LEVEL_MAX = 8
 CULPRIT_LEVELS = 2
@@ -118,6 +120,16 @@ class Isolation:
         self._running: set[Turn] = set()
         self._waiting: list[tuple[tuple[int, ...], int, Turn]] = []  # a heap; it skips turns that no longer wait
         self._arrivals = count()
+        self._wave_ms: tuple[int, int] | None = None  # when the first and the last suspect of a wave arrived
+
+    def wave_start_ms(self) -> int:
+        """Record a suspect's arrival, and return since when suspects have kept arriving.
+
+        Those of a lost machine come in batches, as capacity allows. Each batch must not wait as long again."""
+        now_ms = self.clock.now_ms()
+        first_ms, last_ms = self._wave_ms or (now_ms, now_ms)
+        self._wave_ms = (first_ms if now_ms - last_ms <= WAVE_GAP_MS else now_ms, now_ms)
+        return self._wave_ms[0]
 
     def enqueue(self, turn: Turn, rank: tuple[int, ...]) -> None:
         """Admit a waiting turn when none runs, and none of a lower ``rank`` waits."""
@@ -169,7 +181,7 @@ class AttemptTurns:
         self._crashes = opening.crashes
         self._culprits = frozenset(opening.culprits)
         self._is_single_attempt = opening.max_attempts == 1
-        self._opened_ms = isolation.clock.now_ms()
+        self._patient_since_ms = isolation.wave_start_ms() if opening.crashes == 1 else isolation.clock.now_ms()
         self._spread = 1 + crc32(b"%d %b" % (opening.crashes, opening.invocation_id.encode())) / 2**32
         self._turns: dict[int, Turn] = {}
         self._answers: set[int] = set()  # those that came with the request
@@ -291,7 +303,7 @@ class AttemptTurns:
     def _enqueue(self, turn: Turn, begin: Callable[[], None]) -> None:
         isolation, is_culprit = self._isolation, turn.number in self._culprits
         level = min(self._crashes - 1 + CULPRIT_LEVELS * is_culprit, PATIENCE_LEVEL_MAX)
-        until_ms = self._opened_ms + int(PATIENCE_MS * PATIENCE_FACTOR**level * self._spread)
+        until_ms = self._patient_since_ms + int(PATIENCE_MS * PATIENCE_FACTOR**level * self._spread)
         turn.wait(begin, max(0, until_ms - isolation.clock.now_ms()))
         rank = (is_culprit, turn.number != HANDLER_CODE, self._crashes)  # A replay is short.
         if not isolation.keeps_apart:

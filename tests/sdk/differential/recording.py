@@ -1,0 +1,54 @@
+"""Records the journals of random programs with sagas and repeated cancellations, for another release to replay::
+
+python -m tests.sdk.differential.recording COUNT DIRECTORY
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from holdfast import Handler, Service, saga
+from holdfast.testing import Engine
+from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_partition_processor.model import tables as t
+from holdfast_proto import admin_pb2
+from holdfast_proto.identifiers import decode_invocation_id
+from tests.sdk.differential.programs import DURATION_SECONDS_MAX, KINDS, Case, Interpreter, Program, Trace, draw_case
+from tests.sdk.differential.worlds import play, service_for
+
+
+class WithSagas(Interpreter):
+    async def saga(self, name: str, seconds: int, *parts: Program) -> list[Any]:
+        async with saga(self._world.ctx) as steps:
+            steps.undo(str, name)
+            steps.undo(Handler(SERVICE.handlers["callee"]), 0, ["step", f"{name}u", seconds])
+            return await asyncio.gather(self._world.step(name, fails=False), *map(self._start, parts))
+
+
+COUNT_MAX = 1_000
+SERVICE: Service = service_for([Trace(int) for _ in range(COUNT_MAX)], {}, WithSagas)
+
+
+def draw(seed: int) -> Case:
+    case = draw_case(seed, (*KINDS, *["saga"] * 4))
+    case.cancel_s = sorted(Random(seed).sample(range(1, 2 * DURATION_SECONDS_MAX), 2))
+    return case
+
+
+async def record(count: int, directory: Path) -> None:
+    async with Engine([SERVICE], replay="never") as engine:
+        for seed, id in enumerate(await play(engine, SERVICE, [draw(seed) for seed in range(count)])):
+            storage = engine._driver.node.storage
+            row = storage.get(t.INVOCATIONS, b"", t.sortable_id(decode_invocation_id(id)))
+            detail = invocation_detail(storage, 0, row, admin_pb2.GetInvocationRequest(whole=True))
+            (directory / f"{seed}.journal").write_bytes(detail.SerializeToString())
+
+
+if __name__ == "__main__":
+    logging.disable(logging.ERROR)
+    asyncio.run(record(int(sys.argv[1]), Path(sys.argv[2])))

@@ -20,6 +20,7 @@ import uvicorn
 import holdfast.asgi
 from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
 from holdfast.errors import DefinitionError
+from holdfast_proto.framing import HAND_BACK_SECONDS
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, listed, soon, worker
 from tests.system.releases import PREVIOUS, environment_of
@@ -80,6 +81,10 @@ class Jobs:
             await ctx.run(self._note, f"before {label}")
             await ctx.sleep(0.3)
             return await ctx.run(self._work, label)
+
+        @service.handler
+        async def wide_job(ctx: Context, label: str) -> list[str]:
+            return list(await asyncio.gather(*(ctx.run(self._work, each) for each in numbered(4, label))))
 
         @service.handler
         async def blocking_job(ctx: Context, label: str) -> str:
@@ -329,6 +334,20 @@ async def test_attempts_that_have_begun_return_to_the_queue_and_repeat_no_step(n
         jobs.let_end()
         assert await results(node, ids) == numbered(10)
     assert (len(jobs.begun), jobs.most_running) == (len(set(jobs.begun)), 2)
+
+
+async def test_an_attempt_with_a_running_step_stays_although_its_other_steps_wait(node, monkeypatch):
+    monkeypatch.setattr("holdfast._handler.capacity.BEGUN_SECONDS", 0)
+    jobs = Jobs()
+    async with served(node, "worker", jobs, step_threads=2):
+        ids = await send(node, jobs, "wide_job", "a")
+        await until(lambda: jobs.running == 2)
+        ids += await send(node, jobs, "wide_job", "b")
+        await queued(node, jobs, 1)
+        await asyncio.sleep(2 * HAND_BACK_SECONDS)
+        jobs.let_end()
+        assert await results(node, ids) == [numbered(4, "a"), numbered(4, "b")]
+    assert sorted(jobs.begun) == numbered(4, "a") + numbered(4, "b")
 
 
 async def test_a_queued_job_is_cancelled_or_expires_without_running(node):

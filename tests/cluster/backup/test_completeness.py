@@ -73,3 +73,23 @@ def test_only_an_archive_that_predates_records_may_lack_one():
     assert judged(IDLE, SHORT, record=None, predates_records=True) == (2_000, "")
     assert judged(IDLE, SHORT, record=None, predates_records=True, until_ms=2_000) == (2_000, "")
     assert "0.001 s" in judged(IDLE, SHORT, record=None, predates_records=True, until_ms=2_001)[1]
+
+
+def test_without_a_record_an_idle_group_is_trusted_only_in_an_archive_that_predates_records():
+    busy = {"index": 12, "time_ms": 6_000, "passed_until": True}
+    assert judged(busy, IDLE, record=None, until_ms=6_500, predates_records=True) == (6_500, "")
+    reached_ms, missing = judged(busy, IDLE, record=None, until_ms=6_500)
+    assert (reached_ms, "5.500 s before the requested time" in missing) == (1_000, True)
+
+
+def test_a_group_that_reaches_no_time_at_all_is_not_complete_up_to_the_requested_one():
+    assert "no record" in judged({"index": 0, "time_ms": 0}, IDLE, record=None, until_ms=500)[1]
+
+
+def test_a_log_that_is_newer_than_the_record_lacks_nothing_of_it():
+    earlier = Record(5_000, 1, {0: RecordedGroup(10, CHAIN)}, RECORD.manifest)
+    assert judged(IDLE, {"index": 0, "time_ms": 0}, record=earlier) == (5_000, "")
+
+
+def test_a_group_may_wait_for_one_that_ends_after_the_requested_time():
+    assert judged(SHORT | WAITING, IDLE | {"time_ms": 3_000}, until_ms=3_000) == (3_000, "")

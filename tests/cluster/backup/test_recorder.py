@@ -78,3 +78,46 @@ async def test_a_gap_after_the_snapshot_is_not_recorded(leader, recorder):
     await until(lambda: recorder.problem or flushing.done())
     flushing.cancel()
     assert ("is a gap" in recorder.problem, recorder.record) == (True, None)
+
+
+async def test_a_flush_notices_the_loss_of_a_chunk_that_an_earlier_round_has_read(leader, recorder):
+    await recorder.flush(b"first")
+    proven = recorder.record
+    leader.archive.store.delete([leader.group.chunk_key(1)])
+    flush = asyncio.create_task(recorder.flush(b"second"))
+    await until(lambda: recorder.problem or flush.done())
+    assert (flush.done(), recorder.record, newest_record(leader.archive)[0]) == (False, proven, proven)
+    flush.cancel()
+
+
+async def test_a_record_that_the_store_loses_is_not_reported(leader, recorder, monkeypatch):
+    create = leader.archive.store.create
+    monkeypatch.setattr(leader.archive.store, "create", lambda key, data: "records/" in key or create(key, data))
+    flush = asyncio.create_task(recorder.flush(b"id"))
+    await until(lambda: recorder.problem or flush.done())
+    assert (flush.done(), recorder.record) == (False, None)
+    flush.cancel()
+
+
+async def test_unasked_rounds_audit_the_objects_periodically(leader, recorder, monkeypatch):
+    monkeypatch.setattr("holdfast_cluster.backup.recorder.AUDIT_SECONDS", 0)
+    recorder.period_seconds = 0.01
+    await recorder.flush(b"id")
+    leader.archive.store.delete([leader.group.chunk_key(1)])
+    await until(lambda: "has lost a chunk" in recorder.problem or "is missing" in recorder.problem)
+
+
+async def test_a_record_is_restorable_from_the_time_at_which_its_last_group_is(leader):
+    leader.archive.group(1).add_snapshot(SnapshotId(0, 7, "0" * 16), Snapshot(chunk_first=1, required_index=0))
+
+    async def ask(inquiry):
+        marks = [Mark(number, 0, 0, time_ms, time_ms, problem="") for number, time_ms in enumerate((1, 7))]
+        return [Answer("node-1", leader.archive.url, marks)]
+
+    shared = Shared(BackupConfig(url=leader.archive.url), lambda: 10, leader.open_archive)
+    recorder = Recorder("node-1", [0, 1], MANIFEST, shared, leads_catalog=lambda: False, ask=ask)
+    running = asyncio.create_task(recorder.run())
+    await recorder.flush(b"id")
+    running.cancel()
+    await asyncio.wait([running])
+    assert recorder.record.restorable_from_ms == 7

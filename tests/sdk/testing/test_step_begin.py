@@ -11,7 +11,7 @@ from holdfast._handler.steps.attempt_steps import AttemptSteps
 from holdfast.testing import Engine, _app
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from tests.sdk.testing.step_tools import pass_time, step_records
-from tests.sdk.testing.test_detached_steps import Gate, start
+from tests.sdk.testing.test_detached_steps import Gate, interrupt, start
 from tests.waiting import until
 
 QUEUES = ["thread", "limit"]
@@ -161,3 +161,30 @@ async def test_a_withdrawal_does_not_clear_the_start_of_an_earlier_execution(mon
         await engine.crash("app")
         gate.open.set()
         assert (await handle.result(), gate.started, go.is_set()) == ("unknown", 1, False)
+
+
+async def test_a_step_that_fails_before_it_has_asked_does_not_clear_another_start(monkeypatch) -> None:
+    """It has the token of a request whose refusal was lost, and then its resource does not open."""
+    gate, decided, broken = Gate(), AttemptSteps.start_decided, []
+
+    def connection() -> None:
+        if broken:
+            raise broken.pop()
+
+    async def transfer(bank: None = needs(connection)) -> str:
+        return await gate.waits()
+
+    service, pay = failing_beside(transfer, asyncio.Event())
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, pay, gate)
+        refusals = []
+        monkeypatch.setattr(AttemptSteps, "start_decided", lambda self, answer: refusals.append(answer))
+        await engine.crash("app")
+        await pass_time(engine, 5)
+        await until(lambda: refusals)
+        monkeypatch.setattr(AttemptSteps, "start_decided", decided)
+        await engine._driver.app.steps.resources.close()
+        broken.append(ConnectionError())
+        await interrupt(engine, "session")
+        gate.open.set()
+        assert (await handle.result(), gate.started, broken) == ("unknown", 1, [])

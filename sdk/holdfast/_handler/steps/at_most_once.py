@@ -18,8 +18,6 @@ from holdfast_proto.framing import MessageType, encode_frame
 
 _MARK = OutcomeUnknown().metadata
 """The metadata by which the failure is recognised in a journal."""
-ALLOWED = 2
-"""Stands for the token of an earlier request whose start the node has allowed. Real tokens are odd."""
 
 
 class StartRefused(Exception):
@@ -40,7 +38,7 @@ def withdrawal_frame(completion_id: int) -> bytes:
 
 def token_withdrawal_frame(step: Step) -> bytes:
     """Return the same report for a step whose request may have no answer yet, or may be refused."""
-    if step.start_token == ALLOWED:
+    if step.is_start_allowed:
         return withdrawal_frame(step.completion_id)
     message = ep.StepStart(step=step.completion_id, token=step.start_token, withdrawn=True)
     return encode_frame(MessageType.STEP_START, message.SerializeToString())

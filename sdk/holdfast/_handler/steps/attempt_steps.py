@@ -419,7 +419,7 @@ class AttemptSteps:
             step.set_start_token(0)
             step.execution.refuse_start(at_most_once.StartRefused())
         else:
-            step.set_start_token(answer.token or at_most_once.ALLOWED)
+            step.allow_start()
             step.execution.permit_start()
         return True
 
@@ -634,7 +634,7 @@ class AttemptSteps:
             if step.has_begun:
                 self._fail_for_good(step, error)
                 return
-            if step.start_token:  # For example, an interceptor has raised.
+            if step.is_start_allowed:  # For example, an interceptor has raised.
                 self._owner.send_frames([at_most_once.withdrawal_frame(step.completion_id)])
                 step.set_start_token(0)
         if (

@@ -11,6 +11,7 @@ handler has read something that can differ.
 from __future__ import annotations
 
 from asyncio import isfuture
+from collections.abc import Hashable
 from dataclasses import is_dataclass
 from dis import get_instructions
 from functools import partial
@@ -70,7 +71,7 @@ def _parts(old: Any, new: Any, may_differ: bool) -> list[tuple[Any, Any]] | None
         return []  # The context and its futures belong to their attempt.
     if isinstance(old, dict):
         return _by_key(old, new)
-    if hasattr(old, "__dict__") and (type(old).__eq__ is object.__eq__ or is_dataclass(old)):
+    if hasattr(old, "__dict__") and (_is_inherited(old, "__eq__") or is_dataclass(old)):
         return _by_key(vars(old), vars(new))
     try:
         return [] if old == new else None
@@ -80,7 +81,12 @@ def _parts(old: Any, new: Any, may_differ: bool) -> list[tuple[Any, Any]] | None
 
 def _is_value(value: Any) -> bool:
     """Return whether the value is hashed by its content, as a date or a decimal is, and so does not change."""
-    return type(value).__hash__ not in (None, object.__hash__)
+    return isinstance(value, Hashable) and not _is_inherited(value, "__hash__")
+
+
+def _is_inherited(value: Any, method: str) -> bool:
+    """Return whether the value has that method from `object`."""
+    return getattr(type(value), method) is getattr(object, method)
 
 
 def _by_key(old: Any, new: Any) -> list[tuple[Any, Any]]:

@@ -253,6 +253,7 @@ class Step(msgspec.Struct, eq=False):
     error: bytes = b""  # in BACKING_OFF: its last failure as an ErrorMessage, unless the node had recorded that
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
+    is_start_allowed: bool = False  # with `start_token`: the node has accepted it, in this attempt
 
     turn: StepTurn | None = None  # until its next execution ends, if a crash could be blamed on it
 
@@ -384,7 +385,10 @@ class Step(msgspec.Struct, eq=False):
         self.turn = turn
 
     def set_start_token(self, token: int) -> None:
-        self.start_token = token
+        self.start_token, self.is_start_allowed = token, False
+
+    def allow_start(self) -> None:
+        self.is_start_allowed = True
 
     def restore_failures(self, failures: int, elapsed_ms: int) -> None:
         """Continue the counts of earlier attempts."""

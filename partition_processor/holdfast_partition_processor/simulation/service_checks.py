@@ -51,6 +51,7 @@ from holdfast_partition_processor.model.command import Batch, Command, EditState
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.log_encoding import decode_batch
+from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.simulation.client import EDIT_REQUEST, SIMULATED
 from holdfast_partition_processor.simulation.handler_run import STATE_KEY
 from holdfast_partition_processor.simulation.program import COUNTER, GREETER, QUIET, decode_output
@@ -293,8 +294,14 @@ class ServiceChecks:
 
     def scheduled_runs(self) -> int:
         """Return how many runs the schedules have started; see `planned_runs_started`."""
-        rows = (row for reference in self._references for _, row in reference.storage.scan(t.SCHEDULES, b""))
-        return sum(map(planned_runs_started, rows))
+        return sum(map(planned_runs_started, self._schedules()))
+
+    def are_schedules_over(self) -> bool:
+        """Return whether no schedule has work left. Unlike `unfinished`, it reads no invocation."""
+        return all(map(is_over, self._schedules()))
+
+    def _schedules(self) -> list[Schedule]:
+        return [row for reference in self._references for _, row in reference.storage.scan(t.SCHEDULES, b"")]
 
     def check_at_rest(self) -> None:
         """Check the tables and the schedules' runs, once all work has finished."""

@@ -159,7 +159,13 @@ class World:
 
     def _at_rest(self) -> bool:
         """Return whether all work has finished, and all replicas have caught up."""
-        done = self.workload.finished and self._all_applied() and not self.env.services.unfinished()
+        services = self.env.services
+        done = (
+            self.workload.finished
+            and services.are_schedules_over()
+            and self._all_applied()
+            and not services.unfinished()
+        )
         return done and self.lost_disks.has_recovered
 
     def _all_applied(self) -> bool:

@@ -44,7 +44,7 @@ def failure_options(options: StepOptions) -> FailureOptions:
     if heartbeat_seconds == 0:
         raise ValueError("heartbeat_timeout must be above zero; leave it out for a step that may be silent")
     raises = declared_exceptions(options) if "raises" in options or "retry_if" in options else None
-    decode = rebuild_terminal_error if raises is None else raises.rebuild
+    decode: Callable[[pb.Failure], Exception] = rebuild_terminal_error if raises is None else raises.rebuild
     if options.get("at_most_once"):
         decode = failure_decoder(decode)
     return FailureOptions(timeout_seconds, heartbeat_seconds, raises, decode)

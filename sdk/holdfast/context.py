@@ -198,10 +198,6 @@ class StepOptions(TypedDict, total=False):
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
     discarded.
     """
-    heartbeat_timeout: Duration | None
-    """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
-    `holdfast.record_progress` or `holdfast.emit`. It finds a step that hangs, however long its work may take.
-    """
     limit: Limit | str | None
     """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
@@ -225,6 +221,10 @@ class StepOptions(TypedDict, total=False):
     weight: int | None
     """What each execution counts against the rate of the named ``limit`` instead of 1, such as an estimate of its
     tokens. The step corrects it with `holdfast.settle_weight`.
+    """
+    heartbeat_timeout: Duration | None
+    """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
+    `holdfast.record_progress` or `holdfast.emit`. It finds a step that hangs, however long its work may take.
     """
     at_most_once: bool
     """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a

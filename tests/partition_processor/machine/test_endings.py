@@ -85,6 +85,16 @@ def test_a_compensation_that_uses_up_its_attempts_waits_for_an_operator() -> Non
     assert partition.row().status is Status.PAUSED
 
 
+@pytest.mark.parametrize("then", [c.Pause(), c.GiveUp(), c.Unwind()])
+def test_a_last_attempt_that_may_have_missed_the_deadline_is_followed_by_one_that_undoes(then: c.AfterFailure) -> None:
+    partition = Partition()
+    partition.start(DEADLINE)
+    partition.apply(c.Effects(ID, 1, (RUN,)))
+    partition.advance(1_000)
+    partition.fail(then)
+    assert (partition.row().status, partition.row().attempt) == (Status.INVOKED, 2)
+
+
 def test_under_fail_the_second_exhaustion_ends_the_invocation() -> None:
     partition = Partition()
     partition.start(None)

@@ -24,6 +24,7 @@ timeout interrupts a compensation.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
@@ -35,6 +36,7 @@ from holdfast._handler.invocation import current
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
+from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
@@ -60,7 +62,8 @@ class Saga:
         self._started_steps: list[int] = []
         self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
         self._block = SagaBlock(None)
-        self._was_interrupted = False  # The invocation's cancellation was raised while the saga waited.
+        self._interruption: Cancelled | None = None  # The invocation's cancellation, if it came while the saga waited.
+        self._handler: HandlerContext | None = None  # None in a unit test that calls a handler with its own context.
 
     @overload
     def undo(self, action: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -77,6 +80,7 @@ class Saga:
         invocation = current()[0]
         if invocation is not None and invocation.active_attempt is not None:
             invocation.active_attempt.check_saga_policy()
+            self._handler = cast("HandlerContext | None", invocation.active_attempt.context)
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
         self._block = SagaBlock(SAGA_BLOCK.get())
@@ -89,35 +93,52 @@ class Saga:
         """
         STARTED_STEPS.set(self._outer_steps)
         SAGA_BLOCK.set(self._block.outer)
+        self._hand_steps_outwards()
         try:
             if error is None:
                 return
-            is_final = isinstance(error, asyncio.CancelledError) or final_cause(error) is not None
+            is_final = _is_final(error)
             if not is_final and not self._fails_before_cancellation(error):
+                return
+            if self._handler is None:
+                yield from self._compensate()
+                self._raise_failures(error, Cancelled())
                 return
             journal = self._context.saga_parts()[0]
             earlier_cancels = journal.cancels - journal.cancel_requested
             if journal.rules >= TASK_RULES:
                 yield from self._stop_tasks()
+                self._hand_steps_outwards()  # The tasks may have begun more.
                 yield from self._stop_calls_and_steps()
             elif self._registered and (steps := self._context.abandon_steps(self._started_steps)) is not None:
                 yield from _until_done(steps)
             yield from self._compensate()
         finally:
             self._block.is_open = False
-            if self._outer_steps is not None:
-                self._outer_steps += self._started_steps
-        was_cancelled = journal.rules >= TASK_RULES and journal.cancels - journal.cancel_requested > earlier_cancels
-        if self._failures:  # This needs a person's attention.
-            cause = final_cause(error) or (journal.cancellation() if journal.cancels else Cancelled())
+        interruption, self._interruption = self._interruption, None
+        cancels = journal.cancels - journal.cancel_requested
+        self._raise_failures(error, journal.cancellation() if journal.cancels or not is_final else Cancelled())
+        if journal.rules >= TASK_RULES and cancels > earlier_cancels and not isinstance(error, Cancelled):
+            if interruption is not None:  # Code that catches the block's error must not miss it.
+                raise interruption from error
+            if not is_final:
+                raise journal.cancellation() from error
+
+    def _hand_steps_outwards(self) -> None:
+        if self._outer_steps is not None:
+            self._outer_steps += self._started_steps
+
+    def _raise_failures(self, error: BaseException, cancellation: Cancelled) -> None:
+        """Raise TerminalError if a compensation failed, because that needs a person's attention."""
+        if self._failures:
+            cause = final_cause(error) or cancellation
             message = f"{cause.message}; and this could not be undone: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
-        if was_cancelled and not isinstance(error, Cancelled) and (self._was_interrupted or not is_final):
-            raise journal.cancellation() from error
 
     @property
     def _context(self) -> HandlerContext:
-        return cast("HandlerContext", self._ctx)
+        assert self._handler is not None, "the saga runs in an invocation"
+        return self._handler
 
     def _fails_before_cancellation(self, error: BaseException) -> bool:
         """Return whether an error that would be retried ends the invocation, because a cancellation is queued.
@@ -125,24 +146,25 @@ class Saga:
         The handler would fail here in each attempt, before it could receive that. The decision depends on when the
         signal arrived, so it is recorded.
         """
+        if self._handler is None or not isinstance(error, Exception):
+            return False
         journal = self._context.saga_parts()[0]
-        if not isinstance(error, Exception) or journal.failure is not None or journal.closed:
+        if journal.failure is not None or journal.closed:
             return False
         return journal.rules >= TASK_RULES and journal.cancel_pending and journal.patched(f"(undo {journal.delivered})")
 
     def _stop_tasks(self) -> Iterator[Future[Any]]:
         runner = self._context.saga_parts()[1]
         while isinstance(runner, AsyncRunner) and (tasks := runner.cancellation.cancel_block(self._block)):
-            one_ended = runner.future(decode_none)
-
-            def wake(_: object, one_ended: Any = one_ended) -> None:
-                one_ended.resolve(None)
-
+            # A task that ends may leave others to cancel. If all are cancelled, they need not be looked at again.
+            are_cancelled = all(task.is_cancelled for task in tasks)
+            ended = runner.future(decode_none)
+            count_down = _count_down(len(tasks) if are_cancelled else 1, ended)
             for task in tasks:
-                task.add_done_callback(wake)
-            yield one_ended
+                task.add_done_callback(count_down)
+            yield ended
             for task in tasks:
-                task.remove_done_callback(wake)
+                task.remove_done_callback(count_down)
 
     def _stop_calls_and_steps(self) -> Iterator[Future[Any]]:
         journal, runner, open_calls = self._context.saga_parts()
@@ -169,7 +191,10 @@ class Saga:
             name, start = self._registered[-1]
             try:
                 future = start()
-                yield from _until_done(future)
+                if self._handler is None and inspect.iscoroutine(future):
+                    future = cast("Future[Any]", asyncio.ensure_future(future))
+                if self._handler is not None or asyncio.isfuture(future):
+                    yield from _until_done(future)
                 future.result()
             except Cancelled:
                 continue  # Under `FUTURE_RULES` a cancellation interrupts a compensation, which then runs again.
@@ -191,7 +216,8 @@ class Saga:
                 try:
                     await asyncio.shield(future)
                 except (Exception, asyncio.CancelledError) as problem:  # noqa: BLE001 - `_exit` reads the future
-                    self._was_interrupted |= isinstance(problem, Cancelled)
+                    if isinstance(problem, Cancelled):
+                        self._interruption = problem
 
     # ---------------------------------------------------------------- in a ``def`` handler
 
@@ -208,13 +234,29 @@ class Saga:
                 raise UsageError(f"an `async def` handler enters a saga with `async with`, in {caller()}")
             try:
                 runner.wait_shielded(cast("BlockingFuture[Any]", future))
-            except Cancelled:
-                self._was_interrupted = True
+            except Cancelled as cancelled:
+                self._interruption = cancelled
 
 
 def saga(ctx: Context) -> Saga:
     """Return a context manager that undoes its block's steps if the block fails; see `holdfast.compensation`."""
     return Saga(ctx)
+
+
+def _count_down(count: int, future: DurableFuture[None]) -> Callable[[object], None]:
+    """Return a callback that completes ``future`` when it has been called ``count`` times."""
+
+    def callback(_: object) -> None:
+        nonlocal count
+        count -= 1
+        if not count:
+            future.resolve(None)
+
+    return callback
+
+
+def _is_final(error: BaseException) -> bool:
+    return isinstance(error, asyncio.CancelledError) or final_cause(error) is not None
 
 
 def _until_done(future: Future[Any]) -> Iterator[Future[Any]]:

@@ -7,6 +7,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import anyio
 import pytest
@@ -505,3 +506,26 @@ def plain_failing_saga(ctx: Context) -> None:
 async def test_cancelling_a_saga_that_keeps_failing_undoes_it(engine: Engine, body: Body) -> None:
     assert await outcome(engine, body, 5) == "409 cancelled"
     assert world == ["recalled", "refunded"]
+
+
+async def test_a_cancellation_during_an_undo_leaves_a_task_group_as_it_is(engine: Engine) -> None:
+    async def body(ctx: Context) -> str:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(in_saga(lambda ctx: fail_after(ctx, 1), ship, 50)(ctx))
+        except Cancelled:
+            return "cancelled"
+        return "went on"
+
+    assert await outcome(engine, body, 5) == "cancelled"
+    assert world == ["shipped"]
+
+
+async def test_a_saga_runs_on_the_stand_in_context_of_a_unit_test() -> None:
+    async def sold_out(ctx: Context) -> None:
+        raise TerminalError("sold out")
+
+    ctx = mock.AsyncMock()
+    with pytest.raises(TerminalError, match="sold out"):
+        await in_saga(sold_out)(ctx)
+    ctx.run.assert_awaited_once_with(note, "refunded")

@@ -197,9 +197,10 @@ class AsyncRunner:
         journal = self._journal
         if journal.rules >= TASK_RULES:
             is_cancelled = journal.cancels > journal.cancel_requested
-            if self._awaits_cancel and not is_cancelled:
+            if self._awaits_cancel and journal.cancel_pending:
                 return False
-            if is_cancelled and not self.cancellation.cancel_leftovers() and not self._is_stuck():
+            has_work = is_cancelled and not self.cancellation.cancel_leftovers()
+            if has_work and (self._loop.paused or journal.notifications or not self._is_stuck()):
                 return False
         self._calls.abandon_all()
         return self._calls.are_cancels_sent

@@ -145,6 +145,11 @@ class InvocationLoop(CustomLoop):
         """Return the tasks that are not done, by their serial, oldest first."""
         return {task.serial: task for task in self._tasks if not task.done()}
 
+    @property
+    def newest_serial(self) -> int:
+        """The serial of the newest task that is not done; 0 if there is none but the main task."""
+        return next((task.serial for task in reversed(self._tasks) if not task.done()), 0)
+
     def context_of(self, task: DurableTask[Any]) -> Context:
         return self._tasks[task]
 

@@ -30,6 +30,7 @@ class TaskCancellation:
         self._loop = loop
         self._calls = calls
         self._request: CancelRequest | None = None
+        self._cancelled_through = 0  # All live tasks up to this serial have received a cancellation.
         # By id, what a shield has protected since the latest cancellation. That outlasts the shield's own future.
         self._shielded: dict[int, asyncio.Future[Any]] = {}
 
@@ -60,10 +61,12 @@ class TaskCancellation:
         """Cancel the tasks that outlive the main task of a cancelled handler. Return whether all work has ended."""
         request = self._request
         assert request is not None, "the invocation was cancelled"
-        while not self._loop.paused:
+        while not self._loop.paused and self._loop.newest_serial > self._cancelled_through:
             tasks = self._loop.live_tasks()
             orphans = [task for task in self._orphans(tasks, tasks) if task.request is None]
             if not orphans:
+                if all(task.request is not None for task in tasks.values()):
+                    self._cancelled_through = self._loop.newest_serial
                 break
             for call in self._calls.calls:
                 maker = tasks.get(call.task)
@@ -75,12 +78,13 @@ class TaskCancellation:
             self._loop.run()
             self._calls.cancel_unwanted()
         work = [future for future in self._shielded.values() if _is_work(future) and not future.done()]
+        self._shielded = {key: future for key, future in self._shielded.items() if not future.done()}
         for future in work:
             future.remove_done_callback(_keep_awaited)
             future.add_done_callback(_keep_awaited)
-        return not work and not self._loop.live_tasks()
+        return not work and not self._loop.newest_serial
 
-    def cancel_block(self, block: SagaBlock) -> list[asyncio.Future[Any]]:
+    def cancel_block(self, block: SagaBlock) -> list[DurableTask[Any]]:
         """Cancel the tasks that began in a saga's block, and return those that live. Call it again when one has ended.
 
         They receive the invocation's cancellation if the caller is handling that.
@@ -92,7 +96,7 @@ class TaskCancellation:
             if task is not current and own is not None and own.is_within(block):
                 members[serial] = task
         for task in self._orphans(members, tasks):
-            if not task.cancelling() and task.request is None:
+            if not task.is_cancelled:
                 task.cancel()
         return list(members.values())
 

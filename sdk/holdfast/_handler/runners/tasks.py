@@ -136,6 +136,11 @@ class DurableTask(asyncio.Task[T]):
         rank = min((self.path >> _PATH_HASH_BITS) + self.children, _PATH_RANK_MAX)
         return rank << _PATH_HASH_BITS | (self.path * _PATH_MULTIPLIER + self.children) % _PATH_MODULUS
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether it was asked to stop, by the invocation's cancellation or another. It may still be cleaning up."""
+        return self.request is not None or self.cancelling() > 0
+
     def get_coro(self) -> Any:
         return cast("TaskCoroutine", super().get_coro()).coroutine
 

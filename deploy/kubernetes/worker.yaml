@@ -79,7 +79,7 @@ metadata:
   labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: orders-v1}
-  minReplicas: 2 # at least 1: without any worker, invocations back off and the queue is empty
+  minReplicas: 2
   maxReplicas: 20
   metrics:
     - type: External

@@ -22,9 +22,11 @@ class Transfer(NamedTuple):
     target: str
 
 
-def draw_transfers(rng: random.Random) -> list[Transfer]:
-    """Transfers come in bursts, so that messages cross, and the cluster is idle in between."""
+def draw_transfers(rng: random.Random, *, is_rush: bool) -> list[Transfer]:
+    """Transfers come in bursts, so that the cluster is idle in between. In a rush, all bursts come at once."""
     bursts, transfers = [rng.uniform(FIRST_SECOND, SECONDS - BURST_SECONDS) for _ in range(BURSTS)], []
+    if is_rush:
+        bursts = [bursts[0]] * BURSTS
     for number in range(TRANSFERS):
         source, target = rng.sample(ACCOUNTS, 2)
         deposit = g.Program((g.Read(), g.Write(1 << number)))

@@ -63,14 +63,15 @@ def run(seed: int) -> Outcome:
 class BackupWorld(World):
     def __init__(self, seed: int, directory: Path) -> None:
         self._rng = rng = random.Random(seed)
-        self._transfers = bank.draw_transfers(rng)
+        is_rush = seed % 3 == 0  # Then messages between two partitions are in flight in both directions at once.
+        self._transfers = bank.draw_transfers(rng, is_rush=is_rush)
         is_one_server = rng.random() < 0.3
         super().__init__(bank.draw_plan(seed, rng, self._transfers, is_one_server=is_one_server))
         self._directory = directory
         self._skew_ms = 0 if is_one_server else rng.choice((0, 300))
         for node in self.nodes:
             node.wall_offset_ms = rng.randint(-self._skew_ms, self._skew_ms)
-            node.courier_ms = rng.choice((1, 100, 100))
+            node.courier_ms = rng.choice((100 if is_rush else 1, 100, 100))
         self._retention_ms = rng.choice((2_000, 3_600_000))
         settings = {
             "interval": "100ms",

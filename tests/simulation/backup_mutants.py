@@ -35,7 +35,7 @@ BACKUP_MUTANTS = (
         CUT,
         "command.sequence > _sent(replays[source]):",
         "False:",
-        Backups(),
+        Backups(seed=4),
     ),
     mutant(
         "conflict-counts-as-stored",
@@ -59,7 +59,25 @@ BACKUP_MUTANTS = (
         f"{BACKUP}.recorder",
         "Record(time_ms, ",
         "Record(self._shared.clock_ms(), ",
-        Backups(),
+        Tests("tests/cluster/backup/test_recorder.py"),
+    ),
+    mutant(
+        "restore-empties-the-outbox",
+        "a restore drops the messages that wait in an outbox",
+        f"{BACKUP}.restore",
+        "                await store.flush(start_index)\n",
+        "                for target in list(store.scan_groups(t.OUTBOX, b'')):\n"
+        "                    store.delete_group(t.OUTBOX, target)\n"
+        "                await store.flush(start_index)\n",
+        Backups(rule="exactly once"),
+    ),
+    mutant(
+        "restore-stops-early",
+        "a restore to a time stops a second before it",
+        f"{BACKUP}.restore",
+        "replay_to_cut(replays, self._until_ms)",
+        "replay_to_cut(replays, self._until_ms and self._until_ms - 1_000)",
+        Backups(rule="nothing lost"),
     ),
     mutant(
         "snapshot-ahead-of-the-cut",

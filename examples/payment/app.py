@@ -23,15 +23,16 @@ class Order:
 
 @checkout.handler
 async def place(ctx: Context, order: Order) -> str:
-    """Return the parcel's number. The invocation's id is the order's reference at the external services."""
+    """Return the parcel's number."""
+    reference = str(ctx.uuid())  # identifies the order at the external services
     async with saga(ctx) as steps:
-        steps.undo(put_back, ctx.id, order.item)
-        await ctx.run(take, ctx.id, order.item)
+        steps.undo(put_back, reference, order.item)
+        await ctx.run(take, reference, order.item)
 
-        steps.undo(refund, ctx.id, order.cents)
-        await ctx.run(charge, ctx.id, order.cents)
+        steps.undo(refund, reference, order.cents)
+        await ctx.run(charge, reference, order.cents)
 
-        return await ctx.run(ship, ctx.id, order.city)
+        return await ctx.run(ship, reference, order.city)
 
 
 def take(reference: str, item: str, world: World = needs(the_world)) -> None:

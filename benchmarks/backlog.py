@@ -25,13 +25,14 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.approval_desk import exchange
 from benchmarks.harness.process_usage import resident_mib
 from benchmarks.harness.report import Row
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import ROOT, Process
-from holdfast import Client
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
+SEND = b"POST /jobs/run/send HTTP/1.1\r\nhost: holdfast\r\ncontent-length: 0\r\n\r\n"
 SENDERS = 256
 WAIT_SECONDS_MAX = 60.0
 SPARE_THREADS = 64
@@ -64,19 +65,23 @@ def _wait(holds: Callable[[], object], what: str) -> None:
         time.sleep(0.1)
 
 
-async def _send(address: str, count: int) -> None:
+async def _send(port: int, count: int) -> None:
+    """Send the jobs over HTTP. Raises LoadFailed."""
     remaining = iter(range(count))
 
-    async def sender(client: Client) -> None:
-        for _ in remaining:
-            await client.send_by_name("jobs", "run")
+    async def sender() -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            for _ in remaining:
+                await exchange(reader, writer, SEND)
+        finally:
+            writer.close()
 
-    async with Client(address) as client:
-        await asyncio.gather(*(sender(client) for _ in range(SENDERS)))
+    await asyncio.gather(*(sender() for _ in range(SENDERS)))
 
 
 def _rows(
-    address: str, admin: admin_pb2_grpc.AdminStub, workers: list[Worker], options: argparse.Namespace
+    port: int, admin: admin_pb2_grpc.AdminStub, workers: list[Worker], options: argparse.Namespace
 ) -> Iterator[Row]:
     def listing() -> admin_pb2.ListWorkersResponse:
         return admin.ListWorkers(admin_pb2.ListWorkersRequest(), timeout=WAIT_SECONDS_MAX)
@@ -89,7 +94,7 @@ def _rows(
     first.process.start()
     _wait(lambda: [len(each.nodes) for each in listed(first)] == [options.nodes], "the first worker is connected")
     idle_mib = resident_mib(first.process.pid)
-    uvloop.run(_send(address, options.jobs))
+    uvloop.run(_send(port, options.jobs))
     for worker in others:
         worker.process.start()
         _wait(lambda worker=worker: len(worker.begun()) >= worker.size, "a new worker is busy")  # type: ignore[misc]
@@ -129,7 +134,7 @@ def main() -> int:
                 stack.callback(worker.process.kill)
             cluster.start()
             admin = admin_pb2_grpc.AdminStub(stack.enter_context(grpc.insecure_channel(address)))
-            for row in _rows(address, admin, workers, options):
+            for row in _rows(cluster.ports[0], admin, workers, options):
                 row.show(options.json)
     except (RuntimeError, TimeoutError, grpc.RpcError) as error:
         print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)

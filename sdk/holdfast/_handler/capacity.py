@@ -15,9 +15,9 @@ turn comes too late. `Invitations` asks the nodes for the attempts that wait the
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import math
+from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
 from holdfast._handler.pool import Pool
@@ -35,6 +35,10 @@ BEGUN_SECONDS = 5.0
 many of them as the pool has places."""
 NEED_SECONDS = 5.0
 """How long a need is remembered after its pool was last used up."""
+RATE_TICKS = 4
+"""A pool's rate is that of this many ticks. If no place has become free in them, it is zero."""
+HELD_SECONDS_MIN = 0.005
+"""Shorter work is bounded by the interpreter rather than by the size of its pool."""
 LOOP_LAGS = "its event loop lags"
 
 
@@ -72,13 +76,22 @@ class _Wait(NamedTuple):
     """The attempt's last step that was queued; None if the handler itself waits."""
 
 
-@dataclass(slots=True)
 class _Rate:
-    """How many of a pool's places became free in each of the last two ticks."""
+    """Estimates how many waiting attempts a pool serves within a tick, from how long its places were held of late.
 
-    ended: int
-    last: int = 0
-    previous: int = 0
+    Counting the places that became free would not do: a pool that is kept short of work would never ask for more."""
+
+    def __init__(self, pool: Pool) -> None:
+        self.per_tick = 0
+        self._pool = pool
+        self._samples = deque([(pool.ended, pool.held_seconds)], maxlen=RATE_TICKS + 1)
+
+    def measure(self) -> None:
+        pool = self._pool
+        self._samples.append((pool.ended, pool.held_seconds))
+        ended, held_seconds = pool.ended - self._samples[0][0], pool.held_seconds - self._samples[0][1]
+        mean_seconds = max(held_seconds / ended, HELD_SECONDS_MIN) if ended else math.inf
+        self.per_tick = int(pool.size * TICK_SECONDS / mean_seconds)
 
 
 class Capacity:
@@ -116,7 +129,7 @@ class Capacity:
         """Return how many more attempts the pool can take. That includes those that it will serve within a tick, so
         that short jobs follow each other without a round trip in between."""
         rate = self._rates.get(pool)
-        return pool.free - pool.waiting + (0 if rate is None else min(rate.last, rate.previous))
+        return pool.free - pool.waiting + (0 if rate is None else rate.per_tick)
 
     def report(self) -> tuple[int, int]:
         """Return the process's total capacity, and the part that is free."""
@@ -304,5 +317,6 @@ class Capacity:
                 self._rates.pop(pool, None)
                 self._needs = {path: needed for path, needed in self._needs.items() if needed is not pool}
         for pool in (*self._used_up_at, *filter(None, (self.slots,))):
-            rate = self._rates.setdefault(pool, _Rate(pool.ended))
-            rate.ended, rate.last, rate.previous = pool.ended, pool.ended - rate.ended, rate.last
+            if pool not in self._rates:
+                self._rates[pool] = _Rate(pool)
+            self._rates[pool].measure()

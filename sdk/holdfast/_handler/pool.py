@@ -24,3 +24,8 @@ class Pool(Protocol):
     def ended(self) -> int:
         """How often one of its places has become free."""
         ...
+
+    @property
+    def held_seconds(self) -> float:
+        """For how long those places were held, in total."""
+        ...

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable
+from time import monotonic
 from typing import Generic, TypeVar
 
 from holdfast._handler.steps.step import RUNNING, Step
@@ -21,7 +22,9 @@ class Slots(Generic[A]):
     def __init__(self, size: int) -> None:
         self.size = size
         self.ended = 0
-        self.holders: dict[A, None] = {}
+        self.held_seconds = 0.0
+        self.holders: dict[A, float] = {}
+        """With the time since which each holds its slot."""
         self._continuing: OrderedDict[A, None] = OrderedDict()
         self._beginning: OrderedDict[A, None] = OrderedDict()
         self._detached: list[list[Step]] = []  # For each lost attempt whose steps still run, those steps.
@@ -42,7 +45,7 @@ class Slots(Generic[A]):
         return attempt in self._continuing or attempt in self._beginning
 
     def take(self, attempt: A) -> None:
-        self.holders[attempt] = None
+        self.holders[attempt] = monotonic()
 
     def wait(self, attempt: A, *, begins: bool) -> None:
         (self._beginning if begins else self._continuing)[attempt] = None
@@ -58,7 +61,7 @@ class Slots(Generic[A]):
     def release(self, attempt: A) -> None:
         """Take away the attempt's slot, or its place in the queue."""
         if attempt in self.holders:
-            del self.holders[attempt]
+            self.held_seconds += monotonic() - self.holders.pop(attempt)
             self.ended += 1
         else:
             self._continuing.pop(attempt, None)

@@ -77,6 +77,7 @@ class WorkerThreads:
         self._lock = Lock()
         self.ended = 0
         """The number of jobs that have ended."""
+        self.held_seconds = 0.0
         self.is_reclaiming = False
         self._is_monitoring = False
         self.stuck = ""
@@ -146,6 +147,7 @@ class WorkerThreads:
         def finish() -> None:
             del self._jobs[job]
             self.ended += 1
+            self.held_seconds += self._loop.time() - job.since
             job.has_ended = True
             try:
                 while job.on_end:

@@ -122,7 +122,7 @@ async def test_a_full_backlog_refuses_new_work_of_that_service_before_the_log(tm
         assert (await site.send(5, "/worker/work/send?delay=1ms")).status == 202
         assert (await site.send(6, x_holdfast_priority="1")).status == 202
         relayed = asyncio.create_task(site.send(7, "/other/relay"))
-        await until(lambda: site.leader.invokers[0].backlogs().get("other"))
+        await until(lambda: site.leader.invokers[0].queued == BACKLOG + 3)  # The three that were not refused.
         site.gate.set()
         assert (await relayed).json == 7
         await until(lambda: len(site.ran) >= 8)

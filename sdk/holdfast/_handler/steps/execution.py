@@ -331,14 +331,14 @@ class GuardedExecution(Execution):
         permits = self._facilities.limits.of(limit)
         if permits.is_used_up:
             self._facilities.on_wait(self._step, permits)
-        await permits.acquire()
+        acquired_at = await permits.acquire()
         try:
             return await self._prepare_and_run()
         finally:
             if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
-                self._call.job.on_end.append(permits.release)
+                self._call.job.on_end.append(partial(permits.release, acquired_at))
             else:
-                permits.release()
+                permits.release(acquired_at)
 
     async def _prepare_and_run(self) -> Any:
         step, facilities = self._step, self._facilities

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from time import monotonic
 from weakref import WeakKeyDictionary
 
 from holdfast.limit import Limit
@@ -15,6 +16,7 @@ class LocalLimit:
         self.size = self.free = size
         self.waiting = 0
         self.ended = 0
+        self.held_seconds = 0.0
         self._semaphore = asyncio.Semaphore(size)
 
     @property
@@ -25,15 +27,18 @@ class LocalLimit:
     def is_used_up(self) -> bool:
         return self._semaphore.locked()
 
-    async def acquire(self) -> None:
+    async def acquire(self) -> float:
+        """Wait for a permit, and return the time to pass to `release`."""
         self.waiting += 1
         try:
             await self._semaphore.acquire()
         finally:
             self.waiting -= 1
         self.free -= 1
+        return monotonic()
 
-    def release(self) -> None:
+    def release(self, acquired_at: float) -> None:
+        self.held_seconds += monotonic() - acquired_at
         self.free += 1
         self.ended += 1
         self._semaphore.release()

@@ -7,6 +7,7 @@ import pytest
 from holdfast_cluster.backup import restore as restoring
 from holdfast_cluster.backup.archive import ArchivedEntry, Chunk
 from holdfast_cluster.backup.object_store import BackupError, BadObject
+from holdfast_cluster.backup.record import Chain, Record, RecordedGroup, add_record
 from holdfast_cluster.backup.restore import NotRestorable
 from holdfast_cluster.config.loading import load
 from holdfast_log.node.succession import read_generation
@@ -34,11 +35,11 @@ def call(number):
 class Restoring(BuiltArchive):
     """An archive without a record, and its restore."""
 
-    async def restore(self, until_ms=None):
+    async def restore(self, until_ms=None, **options):
         self.data_dir = self.directory.parent / "new"
         settings = {"node.data_dir": str(self.data_dir), "node.partitions": 2, "log.segment_size": "1MiB"}
         config = load(env={}, overrides=settings | {"node.cluster": "new", "node.name": "first"})
-        return await restoring.restore(self, config, until_ms, lambda text: None)
+        return await restoring.restore(self, config, until_ms, lambda text: None, **options)
 
     async def calls(self):
         async with self.restored_tables(1) as store:
@@ -150,6 +151,24 @@ async def test_a_hole_in_a_log_fails_the_restore_and_the_time_before_it_works(ar
     assert {each.number: each.index for each in (await archive.restore(time_of(1))).groups}[group] == 1
 
 
+async def test_a_log_with_more_chunks_than_are_downloaded_at_once_is_restored_to_its_end(archive):
+    for number in range(1, 21):
+        archive.add_entries(1, number, call(number))
+    await archive.restore()
+    assert await archive.calls() == list(range(1, 21))
+
+
+async def test_a_lost_last_chunk_that_the_record_names_is_left_out_only_on_request(archive):
+    archive.add_entries(1, 1, call(1))
+    chains = [Chain(archive.group(number).snapshots()[0], 1, 2 * number, 2 * number) for number in (0, 1)]
+    groups = {number: RecordedGroup(chain.last, chain) for number, chain in enumerate(chains)}
+    add_record(archive, Record(time_of(3), 1, groups, archive.manifest()))
+    with pytest.raises(NotRestorable, match=r"log/0+2 is missing.*--allow-incomplete"):
+        await archive.restore()
+    assert (await archive.restore(allow_incomplete=True)).missing
+    assert await archive.calls() == [1]
+
+
 async def test_a_damaged_last_chunk_is_not_taken_for_the_end(archive):
     archive.add_entries(1, 1, call(1))
     archive.damage(archive.add_entries(1, 2, call(2)))
@@ -206,6 +225,15 @@ async def test_a_public_log_that_lacks_what_its_snapshot_needs_has_no_restorable
     with pytest.raises(NotRestorable, match="is missing") as refused:
         await archive.restore(time_of(2))
     assert refused.value.latest_ms is None
+    with pytest.raises(NotRestorable):
+        await archive.restore(time_of(2), allow_incomplete=True)
+
+
+async def test_a_public_log_has_no_time_before_its_first_snapshot_if_that_is_trimmed(archive):
+    archive.add_entries(LOG, 1, b"a", b"b", b"c")
+    archive.add_snapshot(LOG, 2)
+    with pytest.raises(BackupError, match=r"the earliest time .*02\.001Z"):
+        await archive.restore(time_of(1))
 
 
 # ---------------------------------------------------------------- the new directory
@@ -231,6 +259,13 @@ async def test_the_new_cluster_is_paused_and_continues_no_term_index_or_archive_
             assert store.get(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode()) is None
     assert (archive.data_dir / RESTORED).exists()
     assert read_generation(FileDisk(), str(archive.data_dir))
+
+
+async def test_the_new_term_is_above_the_highest_of_any_partition(archive):
+    archive.add_entries(1, 1, call(1))
+    await archive.restore()
+    with archive.wal() as wal:
+        assert wal.indexes[0].term > TERM
 
 
 async def test_new_limit_rules_outrank_those_that_a_partition_got_from_a_lost_entry_of_the_catalog(archive):

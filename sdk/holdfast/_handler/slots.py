@@ -7,13 +7,12 @@ it waits for anything else, and needs one again to continue.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable
 from time import monotonic
 from typing import Generic, TypeVar
 
 from holdfast._handler.steps.step import RUNNING, Step
 
-A = TypeVar("A", bound=Hashable)
+A = TypeVar("A")
 
 
 class Slots(Generic[A]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import fields as dataclass_fields
@@ -139,7 +139,7 @@ def _changes(sent: Any, read: Any, place: str, compares_values: bool) -> Iterato
         for number, pair in enumerate(zip(cast("list[Any]", sent), cast("list[Any]", read), strict=True)):
             yield from _changes(*pair, f"{place}[{number}]", compares_values)
     elif isinstance(sent, Mapping) and isinstance(read, Mapping):
-        for name in cast("Mapping[Any, Any]", sent):
+        for name in cast("Iterable[Any]", sent):
             if name in read:
                 yield from _changes(sent[name], read[name], f"{place}.{name}", compares_values)
     elif compares_values and _is_comparable(kind, read_kind) and _differs(sent, read):

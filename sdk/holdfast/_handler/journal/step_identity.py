@@ -73,7 +73,7 @@ def _bound_values(function: Any) -> list[Any]:
     """Return the arguments that a partial, a method or a closure holds. Lists and dicts among the variables are left
     out, because steps often collect their results in them."""
     if isinstance(function, partial):
-        bound = cast("partial[Any]", function)
+        bound = cast("Any", function)
         return [*_bound_values(bound.func), *bound.args, *chain.from_iterable(sorted(bound.keywords.items()))]
     if isinstance(function, MethodType):
         return [function.__self__] if field_names(type(function.__self__)) else []

@@ -83,7 +83,7 @@ class AsyncRunner:
     @property
     def task_serial(self) -> int:
         task: Any = asyncio.current_task(self._loop) if self._loop.has_created_tasks else None
-        return 0 if task is None else task.serial  # type: ignore[no-any-return]
+        return 0 if task is None else task.serial
 
     @property
     def cancellation(self) -> TaskCancellation:

@@ -16,13 +16,13 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from functools import cache
 from random import Random
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
 import msgspec
 
+from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
 from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit
 
@@ -55,7 +55,7 @@ class TaskCancelled(asyncio.CancelledError):
         return error
 
 
-@cache
+@cached_by_class
 def _also_task_cancelled(kind: type[Cancelled]) -> type[TaskCancelled]:
     members = {"__module__": kind.__module__, "__reduce__": _reduce_to_template}
     return type(kind.__name__, (kind, TaskCancelled), members)

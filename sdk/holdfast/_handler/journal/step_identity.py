@@ -7,8 +7,8 @@ is a mismatch only when it shows that a step has moved::
     recorded   pay(5)     pay(500)
     replay     pay(500)   pay(5)      pay(500) has taken the place of pay(5), and is recorded in another place
 
-Only small plain data counts. Any other argument, such as a client, counts as a constant, and so does the rest of a
-large one.
+Only plain data counts. Any other argument, such as a client, counts as a constant. Small arguments are encoded whole,
+which takes no loop in Python. Of large ones only a sample is taken, so that the cost does not grow with their size.
 """
 
 from __future__ import annotations
@@ -26,16 +26,20 @@ from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
+from msgspec.msgpack import Encoder
+
 from holdfast._handler.diagnostics.location import caller
 from holdfast._values.changes import field_names
 from holdfast.errors import InvalidValue, UsageError
 from holdfast.serde import ANY
 from holdfast_proto.protocol_pb2 import IssuedAt
 
+WHOLE_BYTES_MAX = 2_048
+"""Arguments whose encoding is longer are sampled."""
 PARTS_MAX = 48
-"""Most values that enter the checksum of one step's arguments."""
+"""Most values in a sample."""
 TEXT_CHARACTERS_MAX = 1_024
-"""A longer string enters with its length, its start and its end."""
+"""A longer string enters a sample with its length, its start and its end."""
 IDENTITY_CHARACTERS_MAX = 100
 """A longer identity is recorded as its start and a hash."""
 _IDENTITY, _ARGUMENTS = b"i", b"a"
@@ -64,9 +68,24 @@ def arguments_field(function: Callable[..., Any], args: tuple[Any, ...], kwargs:
         args = (*args, *chain.from_iterable(sorted(kwargs.items())))
     if not args:
         return b""
-    parts: list[object] = []
-    _add_parts(args, parts)
-    return _ARGUMENTS_PREFIX + crc32(ascii(parts).encode()).to_bytes(4)
+    buffer = bytearray(WHOLE_BYTES_MAX)
+    try:
+        with memoryview(buffer):  # A buffer that has a view can't grow, so this stops early for large arguments.
+            _ENCODER.encode_into(args, buffer)
+        content = _SORTING_ENCODER.encode(args)  # The order of a set differs between processes.
+    except Exception:  # noqa: BLE001 - they are large, contain themselves, or hold what can't be encoded or sorted
+        parts: list[object] = []
+        _add_parts(args, parts)
+        content = ascii(parts).encode()
+    return _ARGUMENTS_PREFIX + crc32(content).to_bytes(4)
+
+
+def _field_values(value: object) -> list[object]:
+    """Return the values of a model's fields; none for any other object."""
+    return [getattr(value, name, None) for name in field_names(type(value))]
+
+
+_ENCODER, _SORTING_ENCODER = Encoder(enc_hook=_field_values), Encoder(enc_hook=_field_values, order="deterministic")
 
 
 def _bound_values(function: Any) -> list[Any]:
@@ -98,7 +117,7 @@ def _add_parts(values: Any, parts: list[object]) -> None:
     for value in values:
         if len(parts) >= PARTS_MAX:
             return
-        kind = cast("Any", type(value))
+        kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
         if kind is str or kind is bytes:
             half = TEXT_CHARACTERS_MAX // 2
             parts.append(value if len(value) <= TEXT_CHARACTERS_MAX else (len(value), value[:half], value[-half:]))
@@ -112,7 +131,7 @@ def _add_parts(values: Any, parts: list[object]) -> None:
             _add_parts(tuple(islice(chain.from_iterable(value.items()), PARTS_MAX)), parts)
         elif names := field_names(kind):
             parts.append(len(names))
-            _add_parts([getattr(value, name, None) for name in names], parts)
+            _add_parts(_field_values(value), parts)
         elif isinstance(value, Enum):
             parts.append(value.name)
         else:

@@ -282,7 +282,8 @@ async def test_damage_to_the_last_write_of_a_restore_is_not_taken_for_a_torn_tai
     with archive.wal() as wal:
         term = wal.indexes[1].term
     content = bytearray(segment.read_bytes())
-    content[content.rindex(term.to_bytes(8, "little"))] ^= 1
+    sector = content.rindex(term.to_bytes(8, "little")) // 512 * 512
+    content[sector : sector + 512] = bytes(512)
     segment.write_bytes(content)
     with pytest.raises(WalCorrupted), archive.wal():
         pass

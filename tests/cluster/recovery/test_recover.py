@@ -242,7 +242,8 @@ def test_damage_to_the_last_write_of_a_recovery_is_not_taken_for_a_torn_tail(tmp
     recover(tmp_path / "new", survivor(tmp_path / "a", WHOLE), "--yes")
     [segment] = (tmp_path / "new" / "journal").iterdir()
     content = bytearray(segment.read_bytes())
-    content[content.rindex((1_000_000_001).to_bytes(8, "little"))] ^= 1
+    sector = content.rindex((1_000_000_001).to_bytes(8, "little")) // 512 * 512
+    content[sector : sector + 512] = bytes(512)
     segment.write_bytes(content)
     with pytest.raises(WalCorrupted), new_wal(tmp_path / "new"):
         pass

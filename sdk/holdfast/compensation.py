@@ -10,7 +10,8 @@
 
 When a final error (a `TerminalError`, a cancellation, an ``asyncio.timeout``) leaves the block, the registered
 compensations run in reverse order, each as a durable step; then the error propagates. Any other error leads to a retry,
-which continues where this attempt failed, so nothing is undone.
+which continues where this attempt failed, so nothing is undone, unless the handler catches it and goes on or has been
+cancelled.
 
 Register a compensation before its step, because a failed step may still have done its work. A compensation must
 therefore tolerate having nothing to undo and, like every step, running again.
@@ -30,17 +31,17 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
-from holdfast._handler.diagnostics.failure import final_cause
+from holdfast._handler.diagnostics.failure import causes_of, final_cause
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import current
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import CURRENT_RULES, TASK_RULES
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
-from holdfast._values.wire import decode_none
+from holdfast._values.wire import decode_none, format_error
 from holdfast.context import Context, Future
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
@@ -97,14 +98,14 @@ class Saga:
         try:
             if error is None:
                 return
-            is_final = _is_final(error)
-            if not is_final and not self._fails_before_cancellation(error):
-                return
             if self._handler is None:
-                yield from self._compensate()
-                self._raise_failures(error, Cancelled())
+                if _is_final(error, CURRENT_RULES):
+                    yield from self._compensate()
+                    self._raise_failures(error, CURRENT_RULES)
                 return
             journal = self._context.saga_parts()[0]
+            if not _is_final(error, journal.rules) and not self._must_undo_for(error):
+                return
             earlier_cancels = journal.cancels - journal.cancel_requested
             if journal.rules >= TASK_RULES:
                 yield from self._stop_tasks()
@@ -117,21 +118,26 @@ class Saga:
             self._block.is_open = False
         interruption, self._interruption = self._interruption, None
         cancels = journal.cancels - journal.cancel_requested
-        self._raise_failures(error, journal.cancellation() if journal.cancels or not is_final else Cancelled())
+        self._raise_failures(error, journal.rules, journal.cancellation() if journal.cancels else None)
+        is_final = _is_final(error, journal.rules)
         if journal.rules >= TASK_RULES and cancels > earlier_cancels and not isinstance(error, Cancelled):
             if interruption is not None:  # Code that catches the block's error must not miss it.
                 raise interruption from error
             if not is_final:
                 raise journal.cancellation() from error
+        if cancels and not is_final:  # This makes the error final, since no retry could continue the undone block.
+            causes_of(error)[-1].__cause__ = journal.cancellation()
 
     def _hand_steps_outwards(self) -> None:
         if self._outer_steps is not None:
             self._outer_steps += self._started_steps
 
-    def _raise_failures(self, error: BaseException, cancellation: Cancelled) -> None:
+    def _raise_failures(self, error: BaseException, rules: int, cancellation: Cancelled | None = None) -> None:
         """Raise TerminalError if a compensation failed, because that needs a person's attention."""
         if self._failures:
-            cause = final_cause(error) or cancellation
+            cause = final_cause(error, rules) or cancellation
+            if cause is None:
+                cause = Cancelled() if isinstance(error, asyncio.CancelledError) else TerminalError(format_error(error))
             message = f"{cause.message}; and this could not be undone: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
 
@@ -140,18 +146,24 @@ class Saga:
         assert self._handler is not None, "the saga runs in an invocation"
         return self._handler
 
-    def _fails_before_cancellation(self, error: BaseException) -> bool:
-        """Return whether an error that would be retried ends the invocation, because a cancellation is queued.
+    def _must_undo_for(self, error: BaseException) -> bool:
+        """Return whether to undo the block for an error that would be retried, because no retry will continue it.
 
-        The handler would fail here in each attempt, before it could receive that. The decision depends on when the
-        signal arrived, so it is recorded.
+        That is so if the invocation was cancelled. It is also so if a cancellation is queued, since the handler would
+        fail here in each attempt before it could receive that, and if the handler catches the error and goes on. The
+        last two depend on later events, so a marker records them.
         """
-        if self._handler is None or not isinstance(error, Exception):
-            return False
         journal = self._context.saga_parts()[0]
-        if journal.failure is not None or journal.closed:
+        if not isinstance(error, Exception) or journal.rules < TASK_RULES or journal.failure or journal.closed:
             return False
-        return journal.rules >= TASK_RULES and journal.cancel_pending and journal.patched(f"(undo {journal.delivered})")
+        marker = f"(undo {journal.delivered})"
+        if journal.cancels > journal.cancel_requested or journal.has_marker(marker):
+            return True
+        if journal.cancel_pending and journal.patched(marker):
+            return True
+        if self._registered:
+            journal.mark_later(marker)
+        return False
 
     def _stop_tasks(self) -> Iterator[Future[Any]]:
         runner = self._context.saga_parts()[1]
@@ -179,12 +191,20 @@ class Saga:
             ends.append(call.ended)
         steps = self._context.abandon_steps(self._started_steps) if self._registered else None
         cancels_max = max(journal.cancels, 1)
-        while steps is not None and not steps.done():
-            yield steps
-            if journal.cancels > cancels_max:
-                steps.cancel()
+        yield from self._until_done_or_cancelled(steps, cancels_max)
+        if self._registered and journal.cancels <= cancels_max:
+            threads = self._context.wait_for_threads(self._started_steps)
+            yield from self._until_done_or_cancelled(threads, cancels_max)
+            if threads is not None and journal.cancels <= cancels_max and not threads.result():
+                self._failures.append("what a step that timed out may still do, as its thread has not ended")
         for end in ends:
             yield from _until_done(end)
+
+    def _until_done_or_cancelled(self, future: Future[Any] | None, cancels_max: int) -> Iterator[Future[Any]]:
+        while future is not None and not future.done():
+            yield future
+            if self._context.saga_parts()[0].cancels > cancels_max:
+                future.cancel()
 
     def _compensate(self) -> Iterator[Future[Any]]:
         while self._registered:
@@ -255,8 +275,8 @@ def _count_down(count: int, future: DurableFuture[None]) -> Callable[[object], N
     return callback
 
 
-def _is_final(error: BaseException) -> bool:
-    return isinstance(error, asyncio.CancelledError) or final_cause(error) is not None
+def _is_final(error: BaseException, rules: int) -> bool:
+    return isinstance(error, asyncio.CancelledError) or final_cause(error, rules) is not None
 
 
 def _until_done(future: Future[Any]) -> Iterator[Future[Any]]:

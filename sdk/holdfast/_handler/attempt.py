@@ -35,7 +35,7 @@ from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.input_output import decode_arguments, issue_output
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
-from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError
+from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
 from holdfast._handler.open_calls import OpenCalls
@@ -45,6 +45,7 @@ from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
+from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps, restore_failures
 from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.progress_sender import ProgressSender
@@ -580,8 +581,13 @@ class Attempt:
     def _stop(self, failure: BaseException) -> None:
         if isinstance(failure, CheckpointTaken):
             self._end(encode_frame(MessageType.CHECKPOINT, failure.checkpoint.SerializeToString()))
-        else:
+        elif not isinstance(failure, ReplayNeeded):
             self.fail(failure)
+        elif self._steps is None or self._steps.is_idle:
+            self.suspend()
+        else:  # The running steps finish first.
+            self._suspend_by_ms = self._environment.monotonic_ms()
+            self.send_frames(self._journal.take_outgoing())
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
@@ -878,7 +884,7 @@ class Attempt:
             )
         failure = issue_output(self._definition, self._invocation, self._journal, outcome)
         if isinstance(failure, BaseException):
-            self.fail(failure)
+            self._stop(failure)
             return
         if self._journal.signals is not None or self._journal.notifications:
             self._report_unread_signals()
@@ -919,6 +925,10 @@ class Attempt:
         logger.error(
             "step %s of %s (%s) failed and gives up", step.name, invocation.path, invocation.id, exc_info=error
         )
+
+    @property
+    def abandoned_threads(self) -> AbandonedThreads:
+        return self._environment.steps.abandoned
 
     def check_saga_policy(self) -> None:
         opening, definition = self._opening, self._definition

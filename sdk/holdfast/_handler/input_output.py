@@ -67,7 +67,7 @@ def issue_output(
     try:
         if error is None:
             _issue(journal, commands.output(_write_result(definition, invocation, journal, outcome.value)), b"")
-        elif (terminal := final_cause(error)) is not None:
+        elif (terminal := final_cause(error, journal.rules)) is not None:
             message = _issue_failure(journal, terminal, error)
         elif journal.cancel_pending:
             # The handler fails before Cancelled can be raised in it, and would do so in every attempt.

@@ -16,6 +16,7 @@ import msgspec
 
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.trace import Trace
@@ -44,6 +45,9 @@ class ActiveAttempt(Protocol):
     def progress_sender(self) -> ProgressSender | None:
         """Return the sender of its steps' progress, or None if it has ended. Raises RetryableError."""
         ...
+
+    @property
+    def abandoned_threads(self) -> AbandonedThreads: ...
 
     def check_saga_policy(self) -> None:
         """Warn if the handler, which enters a saga, would be killed after its last attempt."""

@@ -57,15 +57,21 @@ def from_failure(failure: pb.Failure) -> TerminalError:
 
 
 def terminal_cause(error: BaseException) -> TerminalError | None:
-    """Return the TerminalError that ``error`` amounts to, or None. An exception group counts if all its members do, and
-    a cancellation takes precedence among them, unless it is that of the group's own task: asyncio puts failures first.
-    """
+    """Return the TerminalError that ``error`` amounts to, or None."""
     if isinstance(error, TerminalError):
         return as_failure(error)
     if not isinstance(error, BaseExceptionGroup):
         return _from_http_exception(error)
     group = cast("BaseExceptionGroup[BaseException]", error)
-    causes = [terminal_cause(member) for member in group.exceptions]
+    return cause_of_group([terminal_cause(member) for member in group.exceptions])
+
+
+def cause_of_group(causes: list[TerminalError | None]) -> TerminalError | None:
+    """Return what an exception group amounts to, given what its members do.
+
+    It counts if all its members do. A cancellation takes precedence among them, unless it is that of the group's own
+    task: asyncio puts failures first.
+    """
     if not all(causes):
         return None
     cancellations = (cause for cause in causes if isinstance(cause, Cancelled))

@@ -16,12 +16,14 @@ from types import CodeType, TracebackType
 from typing import cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import BusyLoop
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.wire import format_error, terminal_cause, utf8_safe
+from holdfast._values.wire import cause_of_group, format_error, terminal_cause, utf8_safe
 from holdfast.context import Context
 from holdfast.errors import (
+    Cancelled,
     InvalidValue,
     JournalMismatch,
     NotDurable,
@@ -61,16 +63,44 @@ _NEXT_ACTIONS = {
 }
 
 
-def final_cause(error: BaseException) -> TerminalError | None:
-    """Return the terminal error for the caller, or None if ``error`` is not terminal.
+def final_cause(error: BaseException, rules: int) -> TerminalError | None:
+    """Return the terminal error for the caller, or None if ``error`` is not terminal under the journal's ``rules``.
 
     A timeout that the handler set itself (``asyncio.timeout``, ``asyncio.wait_for``) is terminal, because it is
     recorded and fires in every attempt. It is recognised by its cause: only asyncio raises TimeoutError from a
-    CancelledError.
+    CancelledError. An error that was raised from `Cancelled` is terminal for the same reason.
     """
     if isinstance(error, TimeoutError) and isinstance(_timeout_cause(error), asyncio.CancelledError):
-        return TerminalError(text_of(error) or "timed out: the handler's own timeout expired", code=TIMED_OUT)
-    return terminal_cause(error)
+        return _timed_out(error)
+    terminal = terminal_cause(error)
+    if terminal is not None or rules < TASK_RULES:
+        return terminal
+    if isinstance(error, TimeoutError) and _is_anyio_timeout(error):
+        return _timed_out(error)
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error)
+        terminal = cause_of_group([final_cause(member, rules) for member in group.exceptions])
+    return terminal or next((terminal_cause(each) for each in causes_of(error) if isinstance(each, Cancelled)), None)
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """Return the error, the one that it was raised from, and so on."""
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and not any(cause is each for each in chain):
+        chain.append(cause)
+    return chain
+
+
+def _timed_out(error: TimeoutError) -> TerminalError:
+    return TerminalError(text_of(error) or "timed out: the handler's own timeout expired", code=TIMED_OUT)
+
+
+def _is_anyio_timeout(error: TimeoutError) -> bool:
+    """Return whether ``anyio.fail_after`` raised the error, which has no cause."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    return trace is not None and trace.tb_frame.f_globals.get("__name__") == "anyio._core._tasks"
 
 
 def _timeout_cause(error: TimeoutError) -> BaseException | None:

@@ -86,6 +86,15 @@ class CheckpointTaken(AttemptStopped):
         self.checkpoint = checkpoint
 
 
+class ReplayNeeded(AttemptStopped):
+    """Ends an attempt that has recorded a marker for a place that the handler has passed; see `Journal.mark_later`."""
+
+    def __init__(self, completion_id: int) -> None:
+        super().__init__("the handler is replayed, so that a saga is undone before it goes on")
+        self.completion_id = completion_id
+        """That of the marker, which is complete at once."""
+
+
 class ProtocolError(Exception):
     """The node sent an invalid or unexpected frame."""
 
@@ -97,6 +106,7 @@ class Journal:
         "_awakeables",
         "_cancel_signal",
         "_completed",
+        "_late_marker",
         "_list_items",
         "_moved_steps",
         "_next_completion_id",
@@ -165,6 +175,7 @@ class Journal:
         self._next_completion_id = 1
         self._awakeables = SIGNAL_FIRST_AWAKEABLE
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
+        self._late_marker: tuple[str, int] | None = None  # its name and completion id; see `mark_later`
         self._passed_patches: list[str] | None = None  # see `take_passed_patches`
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
@@ -270,6 +281,8 @@ class Journal:
         body = message if isinstance(message, bytes) else message.SerializeToString()
         if self.commands_left:
             return self._replay(code, message, body, mark)
+        if self._late_marker is not None:
+            raise self._record_late_marker(*self._late_marker)
         if place is None:
             place = issued_at(depth + 2)
         if mark:
@@ -355,6 +368,8 @@ class Journal:
         """Stop this attempt. The next one starts with ``content`` as its input and an otherwise empty journal."""
         self.check_all_issued(ends=True)
         self.check()
+        if self._late_marker is not None:
+            raise self._record_late_marker(*self._late_marker)
         checkpoint = ep.Checkpoint(
             input=content,
             awakeables=self._awakeables - SIGNAL_FIRST_AWAKEABLE,
@@ -380,9 +395,31 @@ class Journal:
         if known is None:
             known = self._patches[change] = not self.commands_left
             if known:
-                message = pb.SleepCommandMessage(result_completion_id=self.completion_id(), name=PATCHED + change)
-                self.command(MessageType.SLEEP, message)
+                self._record_marker(change, self.completion_id())
         return known
+
+    def _record_marker(self, name: str, completion_id: int) -> None:
+        message = pb.SleepCommandMessage(result_completion_id=completion_id, name=PATCHED + name)
+        self.command(MessageType.SLEEP, message)
+
+    def has_marker(self, name: str) -> bool:
+        """Return whether this marker is recorded up to here. Unlike `patched`, this records nothing."""
+        return self._patches.get(name, False)
+
+    def mark_later(self, name: str) -> None:
+        """Record a marker here if the handler goes on to record anything else, and replay the handler instead of that.
+
+        This is for a decision that depends on what the handler does afterwards. The replay finds the marker in time.
+        """
+        if self._late_marker is None and not self.commands_left:
+            self._late_marker = name, self._next_completion_id
+
+    def _record_late_marker(self, name: str, completion_id: int) -> ReplayNeeded:
+        self._late_marker = None
+        self._record_marker(name, completion_id)
+        failure = ReplayNeeded(completion_id)
+        self.failure, self.owner = failure, 0
+        return failure
 
     def take_passed_patches(self) -> list[str]:
         """Return the names of the patch markers that replay has passed since the last call, in order."""
@@ -503,6 +540,8 @@ class Journal:
 
     def suspension(self) -> pb.SuspensionMessage:
         """Build the message that lists what can wake the handler. A cancellation always can."""
+        if isinstance(self.failure, ReplayNeeded):
+            return pb.SuspensionMessage(waiting_completions=[self.failure.completion_id])
         awakeables, names = self._create_signals().awaited_ids()
         return pb.SuspensionMessage(
             waiting_completions=[number for number, waiter in self._waiting.items() if waiter.awaited],

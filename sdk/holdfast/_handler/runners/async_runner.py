@@ -183,11 +183,11 @@ class AsyncRunner:
             self._ending = outcome
             return False
         if journal.failure is None and (calls.calls or journal.cancels or outcome.error is not None):
-            if journal.rules >= TASK_RULES and is_retried(outcome) and journal.cancel_pending:
+            if journal.rules >= TASK_RULES and is_retried(outcome, journal) and journal.cancel_pending:
                 outcome = as_cancelled(outcome, journal)
                 self._awaits_cancel = True
             self._ending = outcome
-            if not is_retried(outcome) and not self._has_ended_work():
+            if not is_retried(outcome, journal) and not self._has_ended_work():
                 return False
         self.outcome = outcome
         return True

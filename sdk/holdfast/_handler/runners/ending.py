@@ -7,9 +7,9 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.runner import Outcome
 
 
-def is_retried(outcome: Outcome) -> bool:
+def is_retried(outcome: Outcome, journal: Journal) -> bool:
     """Return whether the outcome fails only the attempt. The next one continues the handler's calls and tasks."""
-    return outcome.error is not None and final_cause(outcome.error) is None
+    return outcome.error is not None and final_cause(outcome.error, journal.rules) is None
 
 
 def as_cancelled(outcome: Outcome, journal: Journal) -> Outcome:

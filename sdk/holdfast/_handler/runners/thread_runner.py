@@ -224,7 +224,7 @@ class ThreadRunner:
     def _wind_down(self, outcome: Outcome) -> Outcome:
         """Cancel the calls that must not outlive the handler, and return how it ends."""
         journal, calls = self._journal, self._calls
-        if is_retried(outcome):
+        if is_retried(outcome, journal):
             if journal.rules < TASK_RULES or not journal.cancel_pending:
                 return outcome
             outcome = as_cancelled(outcome, journal)

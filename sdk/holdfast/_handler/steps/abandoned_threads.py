@@ -9,7 +9,8 @@ invocation.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Container
 
 from holdfast._handler.threads import Job
 
@@ -33,6 +34,17 @@ class AbandonedThreads:
                 del self._jobs[invocation_id]
 
         job.on_end.append(forget)
+
+    def has_any(self, invocation_id: str, steps: Container[int]) -> bool:
+        """Return whether a thread of one of these steps runs. A handler's thread may call this too."""
+        return any(step in steps for step in list(self._jobs.get(invocation_id, {}).values()))
+
+    async def wait(self, invocation_id: str, steps: Container[int]) -> None:
+        """Return when no thread of these steps runs."""
+        while jobs := [job for job, step in self._jobs.get(invocation_id, {}).items() if step in steps]:
+            ended = asyncio.Event()
+            jobs[0].on_end.append(ended.set)
+            await ended.wait()
 
     def when_ended(self, invocation_id: str, step: int, callback: Callable[[], None]) -> None:
         """Call ``callback`` once the threads that are abandoned now have ended. Step 0 stands for all steps."""

@@ -3,13 +3,15 @@
 ::
 
     LOADING ── all known entries received ──▶ RUNNING ── output, error or suspension ──▶ ENDED
+       │                                         └── error ──▶ FAILING ── no step runs ───┤
        └─────────────────────── reset by the node, or an invalid frame ───────────────────┘
 
 Whenever the handler blocks, its new commands are sent together, followed by its outcome if it has ended. Commands that
 affect only this invocation are held briefly for the result of a step that starts with them, so that both share one
 entry of the node's log; see `HeldCommands`.
 
-An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node.
+An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node. While steps
+run, the report waits for their results, because the next attempt would have to run them again.
 
 An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far. A
 *speculative* attempt runs a call that is still queued on its virtual object, on the state that the call ahead of it
@@ -29,7 +31,7 @@ from typing import Protocol
 
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.context import HandlerContext
-from holdfast._handler.diagnostics.failure import describe_next_action, error_message, with_advice
+from holdfast._handler.diagnostics.failure import describe_next_action, error_message, is_group_failure, with_advice
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.input_output import decode_arguments, issue_output
@@ -41,6 +43,7 @@ from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runners.async_runner import AsyncRunner
+from holdfast._handler.runners.ending import is_retried
 from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
@@ -61,6 +64,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
+    SIGNAL_CANCEL,
     MessageType,
     encode_frame,
     is_command,
@@ -114,10 +118,12 @@ class AttemptSink(Protocol):
 class Phase(Enum):
     LOADING = auto()
     RUNNING = auto()
+    FAILING = auto()
+    """The handler is unwound. Its running steps go on, and no other step begins."""
     ENDED = auto()
 
 
-LOADING, RUNNING, ENDED = Phase.LOADING, Phase.RUNNING, Phase.ENDED
+LOADING, RUNNING, FAILING, ENDED = Phase
 
 
 class Attempt:
@@ -132,6 +138,7 @@ class Attempt:
         "_emitter",
         "_entries_left",
         "_environment",
+        "_failure",
         "_held",
         "_inherited",
         "_invocation",
@@ -189,6 +196,7 @@ class Attempt:
         self._runner: Runner | None = None
         self._async_runner: AsyncRunner | None = None  # `_runner`, if the handler is an `async def`
         self._context: HandlerContext | None = None
+        self._failure: pb.ErrorMessage | None = None  # in FAILING
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
@@ -220,6 +228,8 @@ class Attempt:
         if self.phase is not RUNNING:
             if self.phase is LOADING:
                 self._load(code, body)
+            elif self.phase is FAILING:
+                self._receive_while_failing(code, body)
         elif code == _STEP_ACK:
             self._journal.acknowledge(body)
         elif is_notification(code):
@@ -246,6 +256,16 @@ class Attempt:
         elif code != MessageType.COMMAND_ACK:
             raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         return True
+
+    def _receive_while_failing(self, code: int, body: bytes) -> None:
+        assert self._steps is not None
+        if code == MessageType.STEP_PROGRESS and self._steps.progress is not None:
+            self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
+        elif code == MessageType.RUN_COMPLETION:
+            self._steps.recorded(pb.Notification.FromString(body).completion_id)
+            self._fail_if_idle()
+        elif code == MessageType.SIGNAL and pb.Notification.FromString(body).signal_id == SIGNAL_CANCEL:
+            self._send_failure()  # Only the next attempt can raise the cancellation.
 
     def _release_step(self, code: int, step: int) -> None:
         """Start a step that has got its permit, or whose retry is due, as soon as the attempt has a slot."""
@@ -303,6 +323,8 @@ class Attempt:
     def _prepare(self) -> bool:
         """Return whether an ``async def`` handler is ready to run. A handler in a thread is advanced here."""
         if self.phase is not RUNNING or self.is_queued or self._stream.congested:
+            if self.phase is FAILING and self._emitter is not None and not self._stream.congested:
+                self._emitter.flush()
             return False
         capacity = self._capacity
         if capacity is not None and capacity.is_watching and not capacity.may_run(self):
@@ -389,7 +411,7 @@ class Attempt:
     @property
     def is_new(self) -> bool:
         """Whether its handler has not been started."""
-        return self._runner is None
+        return self._runner is None and self.phase is not FAILING
 
     @property
     def is_invited(self) -> bool:
@@ -528,7 +550,7 @@ class Attempt:
             self._capacity.changed(self)
         try:
             outcome = runner.outcome
-            adopts = self._may_adopt and self._adopt_steps(context)
+            adopts = self._may_adopt and self._adopt_steps(context, outcome)
             if self._emitter is not None:
                 self._emitter.flush()
             if journal.commands_left and outcome is None:
@@ -597,7 +619,7 @@ class Attempt:
             self._steps = AttemptSteps(self, executor, self._invocation, journal.command_bytes_max, results)
         return self._steps
 
-    def _adopt_steps(self, context: HandlerContext) -> bool:
+    def _adopt_steps(self, context: HandlerContext, outcome: Outcome | None) -> bool:
         """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
         assert self._opening is not None
         self._may_adopt = False
@@ -610,6 +632,11 @@ class Attempt:
                 notes_of(self._invocation, stored.step).progress = value
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
+            if outcome is not None and is_retried(outcome):  # The next attempt may get as far as the other steps.
+                issued = {step.completion_id for step in context.new_steps}
+                if unreached := [step for step in detached if step.completion_id not in issued]:
+                    self._environment.steps.detached.keep(self._invocation, unreached)
+                detached = [step for step in detached if step.completion_id in issued]
             context.new_steps = self._create_steps().adopt(detached, context.new_steps, context.has_volatile_inputs)
         if recorded and self.node_retries_steps:
             context.new_steps = self._create_steps().continue_back_offs(context.new_steps, recorded)
@@ -653,7 +680,9 @@ class Attempt:
         self.send_frames([encode_frame(MessageType.STEP_REPORT, report.SerializeToString())])
 
     def step_stopped(self) -> None:
-        if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
+        if self._runner is None:
+            self._fail_if_idle()
+        elif self._suspend_by_ms is not None or self._runner.should_suspend:
             self._suspend_if_idle()
 
     def propose(self, frame: bytes) -> None:
@@ -661,7 +690,9 @@ class Attempt:
         if self._emitter is not None:
             self._emitter.flush()
         self.send_frames([frame])
-        if self._runner is not None and (self._suspend_by_ms is not None or self._runner.should_suspend):
+        if self._runner is None:
+            self._fail_if_idle()
+        elif self._suspend_by_ms is not None or self._runner.should_suspend:
             self._suspend_if_idle()
 
     @property
@@ -774,7 +805,7 @@ class Attempt:
             try:
                 frames = self._payloads.encode(frames)
             except CodecFailed as error:
-                self.fail(error)
+                self.fail_now(error)
                 return
         self._stream.send(frames)
 
@@ -902,9 +933,43 @@ class Attempt:
             )
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
-        """End the attempt with an error. The node then retries, pauses or fails the invocation; see `error_message`."""
+        """End the attempt with an error, as soon as no step runs. The node then retries, pauses or fails the
+        invocation; see `error_message`."""
         message = self.describe_failure(with_advice(error), step, retry_ms)
-        self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
+        if self._failure is None or message.behavior in (pb.PAUSE, pb.FAIL):
+            self._failure = message
+        steps = self._steps
+        if steps is None or not steps.finish_running(step, is_group_failure(error)):
+            self._send_failure()
+        elif self.phase is RUNNING:
+            self.phase = FAILING
+            runner, self._runner, self._async_runner, self._context = self._runner, None, None, None
+            self._deferred = ()
+            self.send_frames(self._journal.take_outgoing())
+            if runner is not None:
+                runner.close()
+            steps.begin_nothing_more(step)
+            self._fail_if_idle()
+        else:
+            steps.begin_nothing_more(step)
+
+    def fail_now(self, error: BaseException) -> None:
+        """End the attempt with an error, and cancel its steps, because their results could not be delivered."""
+        self._failure = self.describe_failure(with_advice(error), None, None)
+        self._send_failure()
+
+    def _fail_if_idle(self) -> None:
+        """End a FAILING attempt once its steps' results are recorded. Until then, a lost node would lose them."""
+        steps = self._steps
+        if self.phase is not FAILING or steps is None or steps.has_running:
+            return
+        if self._environment.suspends_eagerly or not steps.has_late_proposals:
+            self._send_failure()
+
+    def _send_failure(self) -> None:
+        failure, self._failure = self._failure, None
+        assert failure is not None
+        self._end(encode_frame(MessageType.ERROR, failure.SerializeToString()))
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         invocation, definition = self._invocation, self._definition

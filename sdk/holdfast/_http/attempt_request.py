@@ -214,7 +214,7 @@ class AttemptRequest:
     def _end_in_time(self, attempt: Attempt) -> None:
         """End an attempt that has further steps queued, or whose steps are slow to stop."""
         if not self._has_ended:
-            attempt.fail(RetryableError(f"the attempt was stopped, because {OUT_OF_TIME}"))
+            attempt.fail_now(RetryableError(f"the attempt was stopped, because {OUT_OF_TIME}"))
 
     def _time_out(self) -> None:
         self._refuse(Refused(408, f"the journal did not arrive within {REQUEST_SECONDS_MAX:g} s"))

@@ -504,7 +504,7 @@ async def test_retryable_error_can_pause_the_invocation(make_driver: MakeDriver)
         raise RetryableError("who are you?", pause=True)
 
     async def handler(ctx: Context) -> None:
-        await asyncio.gather(ctx.run(asyncio.sleep, 60), ctx.step(retry=RetryPolicy(max_attempts=1))(unknown))
+        await asyncio.gather(ctx.run(asyncio.sleep, 0.05), ctx.step(retry=RetryPolicy(max_attempts=1))(unknown))
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)

@@ -37,6 +37,7 @@ from holdfast._handler.steps.step import (
     PROPOSED,
     QUEUED,
     RUNNING,
+    Cancellable,
     Step,
 )
 from holdfast._values import wire
@@ -46,6 +47,7 @@ from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
+    DETACHED_STEP_MS,
     HEADER,
     HEADER_BYTES,
     REQUESTED_ACK,
@@ -144,13 +146,16 @@ class AttemptSteps:
         "_detached",
         "_executor",
         "_frame_bytes_max",
+        "_grace",
         "_invocation",
+        "_late_proposals",
         "_owner",
         "_permit_requests",
         "_proposed",
         "_results",
         "_starting",
         "_unrequested",
+        "_unresumed",
         "_value_bytes_max",
         "_waiting_for_others",
         "executing",
@@ -183,7 +188,10 @@ class AttemptSteps:
         self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
         self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
+        self._unresumed: Sequence[Step] = ()  # adopted steps, until `resume_adopted`
         self._starting: dict[int, Step] | None = None  # steps that run at most once, and wait for the node's answer
+        self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
+        self._grace: Cancellable | None = None  # ends the wait for steps that a task group has cancelled
         self.has_withheld = False
         """Whether steps were left to another process, because this one drains."""
         self.progress: ProgressSender | None = None
@@ -264,9 +272,10 @@ class AttemptSteps:
                 new.back_off(self._executor.now_ms(), error=old.error)
                 self._backing_off[new.completion_id] = unmatched.pop(new.completion_id)
                 self.executing.add(new)
-        self._adopted = move_items([old for old in same if old.phase in _ADOPTABLE], self._owner)
+        self._adopted = move_items([old for old in same if _is_adoptable(old)], self._owner)
         for step in set(detached).difference(self._adopted):
             self._executor.cancel(step)
+        self._unresumed = self._adopted
         for step in self._adopted:
             step.adopt(self, unmatched.pop(step.completion_id))
             self._invocation.share_log(step.invocation)
@@ -275,13 +284,14 @@ class AttemptSteps:
 
     def resume_adopted(self) -> None:
         """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
-        if self._adopted and self._owner.node_retries_steps:
+        unresumed, self._unresumed = self._unresumed, ()
+        if unresumed and self._owner.node_retries_steps:
             self._owner.send_report(ep.StepReport(resumed=True))
         for step in [step for step in self._backing_off.values() if step.error]:
             self._report_failure(step)
-        for step in self._adopted:
+        for step in unresumed:
             if step not in self.executing:
-                return  # The failure of another step has ended the attempt.
+                continue  # The failure of another step has ended the attempt.
             notes = _notes(step)
             if notes is not None and notes.progress is not None and self._owner.has_step_extensions:
                 sender = self._owner.progress_sender()
@@ -320,6 +330,68 @@ class AttemptSteps:
             self._release_permit(step)
             self._withhold(step)
 
+    @property
+    def has_running(self) -> bool:
+        """Whether a step runs, or has an outcome that is not sent yet."""
+        return any(step.phase in _ADOPTABLE for step in self.executing)
+
+    @property
+    def has_late_proposals(self) -> bool:
+        """Whether results that were sent while the attempt was failing are not `recorded` yet."""
+        return bool(self._late_proposals)
+
+    def recorded(self, number: int) -> None:
+        if self._late_proposals is not None:
+            self._late_proposals.discard(number)
+
+    def finish_running(self, failed: Step | None, is_group_failure: bool) -> bool:
+        """Choose the steps that a failing attempt waits for, and return whether there are any. ``failed`` is the cause.
+
+        A step that the handler has given up may hang, and a replay would give it up again. But a task group gives its
+        steps up only because of the failure, so those get a limited time."""
+        running = [step for step in self.executing if step.phase in _ADOPTABLE and step is not failed]
+        given_up = [step for step in running if step.is_settled]
+        wanted = running if is_group_failure else [step for step in running if not step.is_settled]
+        if wanted and given_up and is_group_failure and self._grace is None:
+            self._grace = self._executor.call_later(DETACHED_STEP_MS, partial(self._drop_running, given_up))
+        for step in [*wanted, *(step for step in self._proposed if not step.is_settled)]:
+            step.outlive_handler()
+        return bool(wanted)
+
+    def begin_nothing_more(self, failed: Step | None) -> None:
+        """Drop all steps but those that `finish_running` has chosen, and those that back off."""
+        if self._late_proposals is None:
+            self._late_proposals = set()
+        self._unrequested = self._starting = self._results = None  # The node sends further results back whole.
+        self._waiting_for_others.clear()
+        dropped = [
+            step
+            for step in self.executing
+            if step is failed
+            or step.phase in _UNBEGUN
+            or step.retry_timer is not None
+            or (step.phase in _ADOPTABLE and step.future is not None)
+        ]
+        threads = [step for step in dropped if step.phase is RUNNING and step.thread_runs]
+        for step in dropped:
+            self._executor.cancel(step)  # All of them first, so that none gets the place of another.
+        self.executing.difference_update(dropped)
+        for step in threads:
+            self._owner.report_thread(step)
+        for step in sorted(dropped, key=_COMPLETION_ID):
+            if step.start_token:
+                self._withdraw_start(step)
+            self._release_permit(step)
+        if self._unresumed:
+            self.resume_adopted()
+
+    def _drop_running(self, steps: list[Step]) -> None:
+        for step in steps:
+            if step.phase is RUNNING:
+                if step.thread_runs:
+                    self._owner.report_thread(step)
+                self._drop(step)
+
     def _must_withhold(self, step: Step) -> bool:
         """A step that has asked to start goes on, because a cluster in an upgrade can't withdraw that request."""
         return self._executor.is_draining and not step.start_token and self._owner.is_returnable
@@ -331,7 +403,7 @@ class AttemptSteps:
 
     def _start(self, step: Step) -> None:
         limit = step.policy.limit
-        if self._executor.is_draining and self._must_withhold(step):
+        if self._late_proposals is not None or (self._executor.is_draining and self._must_withhold(step)):
             self._withhold(step)
         elif limit is not None and limit.name:
             step.await_permit()
@@ -513,6 +585,8 @@ class AttemptSteps:
             self._detached.keep(self._invocation, retained)
         if self.progress is not None:
             self.progress.close()
+        if self._grace is not None:
+            self._grace.cancel()
         self._unrequested = self._starting = None
         self.executing.clear()
         self._waiting_for_others.clear()
@@ -540,7 +614,7 @@ class AttemptSteps:
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
-        if type(error) is NotBegun:
+        if type(error) is NotBegun or (step.is_told_to_stop and not step.is_settled):
             self._drop(step)
             return
         if type(error) is at_most_once.StartRefused:
@@ -691,6 +765,8 @@ class AttemptSteps:
             return  # The codec has failed on an earlier frame, which ended the attempt.
         step.propose(frame)
         self._proposed.append(step)
+        if self._late_proposals is not None:
+            self._late_proposals.add(step.completion_id)
         self._ended(step)
         self._owner.propose(frame)
         if self._backing_off:
@@ -820,6 +896,10 @@ def _is_final(step: Step, error: BaseException) -> bool:
 def _may_retry(step: Step, elapsed_ms: int) -> bool:
     """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
+
+
+def _is_adoptable(step: Step) -> bool:
+    return step.phase in _ADOPTABLE and not step.is_told_to_stop
 
 
 def _awaits_task(step: Step) -> bool:

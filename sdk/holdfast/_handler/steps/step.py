@@ -236,7 +236,7 @@ class Step(msgspec.Struct, eq=False):
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     context: Context  # each execution runs in a copy
-    future: Future[Any] | None  # None while it is detached
+    future: Future[Any] | None  # None while it is detached, or its attempt is failing
     invocation: Invocation  # as seen by the attempt that created it
     command_index: int = 0
     retry: RetryPolicy | None = None
@@ -262,6 +262,7 @@ class Step(msgspec.Struct, eq=False):
     started_ms: int = 0  # when it first began or failed in this attempt, on the executor's clock
     requested_ms: int | None = None  # the delay that its last failure has asked for
     is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
+    is_told_to_stop: bool = False  # `step_cancelled` said that the handler gave it up, so its result may be partial
 
     @property
     def name(self) -> str:
@@ -270,7 +271,8 @@ class Step(msgspec.Struct, eq=False):
     @property
     def is_settled(self) -> bool:
         """Whether the handler has received its result, or has stopped waiting for it."""
-        return self.future is not None and self.future.done()
+        future = self.future  # The step's thread asks too.
+        return future is not None and future.done()
 
     @property
     def has_begun(self) -> bool:
@@ -368,6 +370,14 @@ class Step(msgspec.Struct, eq=False):
         self.holder = None
         if not self.is_settled:
             self.future = None  # Unwinding the handler cancels its futures, but the result is still wanted.
+
+    def outlive_handler(self) -> None:
+        """Go on for the next attempt, whatever becomes of the handler's future."""
+        self.future = None
+
+    def tell_to_stop(self) -> None:
+        """This may be called in the step's thread."""
+        self.is_told_to_stop = True
 
     def adopt(self, holder: StepHolder, issued: Step) -> None:
         """Stand in for the same step as a later attempt has issued it."""

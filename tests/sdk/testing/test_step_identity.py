@@ -3,6 +3,7 @@
 import itertools
 from dataclasses import dataclass
 from functools import partial
+from uuid import UUID
 
 import pydantic
 import pytest
@@ -33,6 +34,10 @@ def pay(amount, client=None) -> int:
     return cents
 
 
+def pay_order(order, reference) -> int:
+    return pay(order.node)
+
+
 def in_closure(ctx, cents):
     def pay_it() -> int:
         return pay(cents)
@@ -44,6 +49,10 @@ FORMS = {
     "argument": lambda ctx, cents: ctx.run(pay, cents),
     "keyword": lambda ctx, cents: ctx.run(pay, amount=cents),
     "beside a client": lambda ctx, cents: ctx.run(pay, cents, object()),
+    "with a reference": lambda ctx, cents: ctx.run(pay, cents, ctx.uuid()),
+    "with a reference as text": lambda ctx, cents: ctx.run(pay, cents, {"key": f"charge-{ctx.uuid()}"}),
+    "with an awakeable": lambda ctx, cents: ctx.run(pay, cents, f"/approve/{ctx.awakeable(str).id}"),
+    "told apart by its own UUID": lambda ctx, cents: ctx.run(pay_order, UUID(int=cents, version=4), ctx.uuid().hex),
     "dataclass": lambda ctx, cents: ctx.run(pay, Order(cents)),
     "model": lambda ctx, cents: ctx.run(pay, Invoice(cents=cents)),
     "lambda": lambda ctx, cents: ctx.run(lambda: pay(cents)),

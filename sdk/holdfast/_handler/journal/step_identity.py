@@ -14,6 +14,7 @@ which takes no loop in Python. Of large ones only a sample is taken, so that the
 from __future__ import annotations
 
 import dis
+import re
 from collections.abc import Callable, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -44,6 +45,7 @@ IDENTITY_CHARACTERS_MAX = 100
 """A longer identity is recorded as its start and a hash."""
 _IDENTITY, _ARGUMENTS = b"i", b"a"
 _ARGUMENTS_PREFIX = IssuedAt(step=_ARGUMENTS + bytes(4)).SerializeToString()[:-4]
+_REFERENCE = re.compile(rb"[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}|sign_1[\w-]+")
 _NUMBERS = frozenset((int, float, bool))
 _SHOWN_AS_TEXT = (UUID, Decimal, date, time, timedelta)
 _SCALARS = frozenset((str, bytes, NoneType, *_NUMBERS, UUID, Decimal))
@@ -60,8 +62,14 @@ def identity_field(identity: object) -> bytes:
     return IssuedAt(step=_IDENTITY + text.encode()).SerializeToString()
 
 
-def arguments_field(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-    """Return the encoded mark for a step without an identity; empty if it has no arguments."""
+def arguments_field(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], references: set[bytes] | None
+) -> bytes:
+    """Return the encoded mark for a step without an identity; empty if it has no arguments.
+
+    ``references`` are the UUIDs that the context has generated, in hex; None until it generates one or an awakeable.
+    Those and the ids of awakeables count as constants, because they stay in their places when the steps move.
+    """
     if type(function) is not FunctionType or function.__closure__ or function.__defaults__:
         args = (*args, *_bound_values(function))
     if kwargs:
@@ -77,7 +85,14 @@ def arguments_field(function: Callable[..., Any], args: tuple[Any, ...], kwargs:
         parts: list[object] = []
         _add_parts(args, parts)
         content = ascii(parts).encode()
+    if references is not None:
+        content = _REFERENCE.sub(partial(_unless_generated, references), content)
     return _ARGUMENTS_PREFIX + crc32(content).to_bytes(4)
+
+
+def _unless_generated(references: set[bytes], found: re.Match[bytes]) -> bytes:
+    text = found[0]
+    return b"" if text.startswith(b"sign_1") or text.replace(b"-", b"") in references else text
 
 
 def _field_values(value: object) -> list[object]:

@@ -99,7 +99,9 @@ class Lifetime:
             await asyncio.Event().wait()
 
     async def _retire_after_calls(self, calls_max: int) -> None:
+        assert isinstance(self._reports, SupervisorLink), "a process with a limit is supervised"
         await self._endpoint.wait_completed(calls_max)
+        await self._reports.ask_to_retire()
         await self._retire(f"has reached calls_max ({calls_max})")
 
     async def _retire_above_memory(self, bytes_max: int) -> None:
@@ -110,7 +112,7 @@ class Lifetime:
     async def _retire(self, reason: str) -> None:
         if self._is_draining:  # It has passed its other limit before.
             await asyncio.Event().wait()
-        logger.info("worker process %d %s, and is replaced", os.getpid(), reason)
+        logger.info("worker process %d %s, and retires", os.getpid(), reason)
         self._report_draining()
         await self._endpoint.drain()
 

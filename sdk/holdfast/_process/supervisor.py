@@ -4,8 +4,11 @@ Each process runs the program's command line again. A fork would start faster, b
 database connections that the program has opened, and could not use gRPC.
 
 The supervisor and a process share a socket. The process reports its `Health` there, and drains when the socket ends.
-So it also drains when the supervisor is killed, and a Ctrl-C, which a terminal sends to all of them, is not followed
-by a second signal.
+So it also drains when the supervisor is killed. Each process leads a process group, so that the programs that its steps
+have started die with it, and do not run beside their retry.
+
+A draining process is replaced at once, but its steps may run for hours, so there is a limit of twice the count in all.
+A process that has completed its calls therefore asks before it drains, and serves on while it can't be replaced.
 
 ::
 
@@ -31,6 +34,10 @@ logger = SdkLogger()
 SOCKET_VARIABLE = "HOLDFAST_SUPERVISOR_SOCKET"
 REFUSED = "refused"
 """The last report of a process that the cluster has refused. Its replacement would be refused too."""
+ASKS_TO_RETIRE = "asks to retire"
+MAY_RETIRE = b"r"
+READY_SECONDS_MAX = 5 * REPORT_SECONDS
+"""A process that has been silent for longer takes no work, whatever it last reported."""
 RESTART_PAUSE_SECONDS = 0.5
 FAILED_STARTS_MAX = 5
 """The supervisor gives up when this many processes in a row have exited before their first report."""
@@ -47,6 +54,7 @@ class _Child:
     socket: asyncio.StreamWriter
     reported_at: float
     health: Health | None = None  # None until its first report
+    asks_to_retire: bool = False
 
 
 class Supervisor:
@@ -64,6 +72,7 @@ class Supervisor:
         self._failed_starts = 0
         self._has_served = False
         self._paused_until = 0.0
+        self._problem = ""  # the lasting problem that was logged last
 
     async def run(self) -> int:
         """Supervise until a signal arrives or the processes can't serve. Return the exit status."""
@@ -72,17 +81,45 @@ class Supervisor:
             loop.add_signal_handler(number, self._on_signal)
         while self._status is None or self._children:
             self._changed.clear()
+            self._let_retire()
             while self._needs_process() and loop.time() >= self._paused_until:
                 await self._start_process()
             self._report_health()
+            self._log_problem()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), min(REPORT_SECONDS, RESTART_PAUSE_SECONDS))
         return self._status
 
+    @property
+    def _draining(self) -> int:
+        return sum(child.health is Health.DRAINING for child in self._children)
+
+    def _let_retire(self) -> None:
+        for child in self._children:
+            if self._status is None and child.asks_to_retire and self._draining < self._count:
+                child.asks_to_retire, child.health = False, Health.DRAINING
+                child.socket.write(MAY_RETIRE)
+
     def _needs_process(self) -> bool:
-        """A draining process is replaced at once, up to twice the count in all, as its steps may run for hours."""
-        serving = sum(child.health is not Health.DRAINING for child in self._children)
+        serving = len(self._children) - self._draining
         return self._status is None and serving < self._count and len(self._children) < 2 * self._count
+
+    def _log_problem(self) -> None:
+        problem = ""
+        if hung := [str(child.process.pid) for child in self._silent_for(SILENT_SECONDS_MAX)]:
+            problem = f"the event loop of worker process {', '.join(hung)} has not run for {SILENT_SECONDS_MAX:g} s"
+        elif self._status is None and self._draining > self._count:
+            problem = (
+                "a worker process has passed memory_max and is not replaced yet, because too many others that have "
+                "passed a limit still run steps; new work waits until one of them exits"
+            )
+        if problem and problem != self._problem:
+            logger.warning("%s", problem)
+        self._problem = problem
+
+    def _silent_for(self, seconds: float) -> list[_Child]:
+        since = asyncio.get_running_loop().time() - seconds
+        return [child for child in self._children if child.health is not None and child.reported_at < since]
 
     async def _start_process(self) -> None:
         ours, theirs = socket.socketpair()
@@ -95,6 +132,7 @@ class Supervisor:
                     pass_fds=[theirs.fileno()],
                     env={**os.environ, SOCKET_VARIABLE: str(theirs.fileno())},
                     cwd=_start_directory,
+                    process_group=0,
                 )
             except OSError as error:
                 ours.close()
@@ -110,6 +148,9 @@ class Supervisor:
         # The end of the socket does not mean much: a pool that the process has forked may hold it open.
         reading = asyncio.create_task(self._read_reports(child, reader))
         status = await child.process.wait()
+        if status != 0:
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # It has left no process behind.
+                os.killpg(child.process.pid, signal.SIGKILL)
         await asyncio.wait((reading,), timeout=0.1)  # Its last report may not have been read yet.
         reading.cancel()
         child.socket.close()
@@ -130,11 +171,16 @@ class Supervisor:
                 if report == REFUSED:
                     self._stop(status=1)
                     continue
+                if report == ASKS_TO_RETIRE:
+                    child.asks_to_retire = True
+                    self._changed.set()
+                    continue
                 if child.health is None:
                     self._has_served, self._failed_starts = True, 0
-                if child.health != report:
+                child.reported_at = asyncio.get_running_loop().time()
+                if child.health not in (report, Health.DRAINING):
+                    child.health = Health(report)
                     self._changed.set()
-                child.health, child.reported_at = Health(report), asyncio.get_running_loop().time()
 
     def _start_failed(self, problem: str) -> None:
         self._failed_starts += 1
@@ -165,14 +211,12 @@ class Supervisor:
 
     def _report_health(self) -> None:
         """Report for all processes. The file grows old while one of them is hung, so the platform replaces them."""
-        silent_since = asyncio.get_running_loop().time() - SILENT_SECONDS_MAX
-        if self._health_file is None or any(
-            child.health is not None and child.reported_at < silent_since for child in self._children
-        ):
+        if self._health_file is None or self._silent_for(SILENT_SECONDS_MAX):
             return
-        if self._status is not None:
+        silent = self._silent_for(READY_SECONDS_MAX)
+        if self._status is not None or 0 < self._draining == len(self._children):
             self._health_file.report(Health.DRAINING)
-        elif any(child.health is Health.READY for child in self._children):
+        elif any(child.health is Health.READY and child not in silent for child in self._children):
             self._health_file.report(Health.READY)
         else:
             self._health_file.report(Health.CONNECTING)
@@ -185,6 +229,7 @@ class SupervisorLink:
         self._socket = socket.socket(fileno=descriptor)
         self._socket.set_inheritable(False)
         self._socket.setblocking(False)
+        self._may_retire = asyncio.Event()
 
     @classmethod
     def inherited(cls) -> SupervisorLink | None:
@@ -198,4 +243,10 @@ class SupervisorLink:
 
     async def wait_closed(self) -> None:
         with contextlib.suppress(ConnectionError):  # That ends the socket too.
-            await asyncio.get_running_loop().sock_recv(self._socket, 1)
+            while await asyncio.get_running_loop().sock_recv(self._socket, 1) == MAY_RETIRE:
+                self._may_retire.set()
+
+    async def ask_to_retire(self) -> None:
+        """Wait until the supervisor can replace this process. `wait_closed` must be running."""
+        self.report(ASKS_TO_RETIRE)
+        await self._may_retire.wait()

@@ -1,6 +1,7 @@
 """A worker whose steps tell which process ran them. It changes its directory, as some programs do."""
 
 import os
+import subprocess
 import time
 from pathlib import Path
 
@@ -27,6 +28,17 @@ def leak_and_wait(directory: str) -> int:
 @service.handler
 async def leak(ctx: Context, directory: str) -> int:
     return await ctx.run(leak_and_wait, directory)
+
+
+def start_program_and_crash(directory: str) -> None:
+    if not Path(directory, "orphan").exists():
+        Path(directory, "orphan").write_text(str(subprocess.Popen(["sleep", "100"]).pid))
+        os._exit(9)
+
+
+@service.handler
+async def crash(ctx: Context, directory: str) -> None:
+    await ctx.run(start_program_and_crash, directory)
 
 
 if __name__ == "__main__":

@@ -78,8 +78,9 @@ def test_a_dead_process_is_replaced_and_all_end_with_their_supervisor(real, key,
 @pytest.mark.slow
 def test_a_process_is_replaced_after_its_calls(real, key, start):
     supervisor = start(HOLDFAST_CALLS_MAX="2")
-    first, second, third = (call(real, key, "pid") for _ in range(3))
-    assert first == second != third
+    first, second = (call(real, key, "pid") for _ in range(2))
+    assert first == second
+    third = eventually(lambda: (pid := call(real, key, "pid")) != first and pid, "another process serves")
     eventually(lambda: has_exited(first), "the first process has exited")
     os.kill(supervisor.pid, signal.SIGTERM)
     eventually(lambda: not supervisor.is_alive(), "the supervisor has exited")
@@ -103,6 +104,28 @@ def test_a_process_above_its_memory_finishes_its_step_beyond_the_shutdown_deadli
         assert leaking.result() == first
     assert (tmp_path / "begun").read_text() == f"{first}\n"
     eventually(lambda: has_exited(first), "the first process has exited")
+
+
+@pytest.mark.slow
+def test_long_steps_in_retired_processes_do_not_stop_new_work(real, key, start, tmp_path):
+    start(HOLDFAST_CALLS_MAX="1")
+    begun, serving = tmp_path / "begun", 0
+    begun.touch()
+    for count in (1, 2):
+        assert real.client().request("POST", f"/s{key}/leak/send", str(tmp_path)).status == 202
+        eventually(lambda count=count: len(begun.read_text().split()) == count, "the long step runs")
+        serving = call(real, key, "pid")
+        eventually(lambda: len(pids(real, key)) == 2, "a replacement")
+    assert [call(real, key, "pid") for _ in range(3)] == [serving] * 3
+    (tmp_path / "go").touch()
+    eventually(lambda: has_exited(serving), "it has retired once it could be replaced")
+
+
+@pytest.mark.slow
+def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_path):
+    start(HOLDFAST_PROCESSES="1")
+    call(real, key, "crash", str(tmp_path))
+    assert has_exited(int((tmp_path / "orphan").read_text()))
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import islice
 from typing import Protocol
 
@@ -149,12 +150,6 @@ class Opener:
         if row.list_bytes and stream.defers_input:
             journal = self.list_items.insert(row.target, journal)
         opening = _open_message(row, text_id, key, state, now_ms)
-        opening.step_reports = not self._host.behind(STEP_REPORT_FORMAT)
-        if attempt.resolved is not None and (settings := attempt.resolved.settings).retry_on_max_attempts != "pause":
-            opening.max_attempts = settings.retry_max_attempts
-            opening.on_max_attempts = ep.FAIL if settings.retry_on_max_attempts == "fail" else ep.KILL
-        elif attempt.resolved is not None and attempt.resolved.settings.retry_max_attempts == 1:
-            opening.max_attempts = 1
         if row.has_step_records:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
         if stream.defers_input:
@@ -168,8 +163,31 @@ class Opener:
             opening.traceparent, opening.tracestate = trace.traceparent, trace.state
         elif self._spans is not None:
             opening.untraced = True
-        body = opening.SerializeToString()
+        assert attempt.resolved is not None
+        target, settings = row.target, attempt.resolved.settings
+        body = opening.SerializeToString() + _handler_fields(
+            target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
+            not self._host.behind(STEP_REPORT_FORMAT),
+        )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
+
+
+@lru_cache(maxsize=4_096)
+def _handler_fields(service: str, handler: str, max_attempts: int, on_max_attempts: str, step_reports: bool) -> bytes:
+    """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
+    opening = ep.Open(
+        service=service,
+        handler=handler,
+        protocol_version=PROTOCOL_VERSION,
+        features=FEATURES,
+        step_reports=step_reports,
+    )
+    if on_max_attempts != "pause":
+        opening.max_attempts = max_attempts
+        opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL
+    elif max_attempts == 1:
+        opening.max_attempts = 1
+    return opening.SerializeToString()
 
 
 def _latest_progress(records: Iterable[tuple[bytes, StepRecord]]) -> Iterable[ep.StepProgress]:
@@ -186,14 +204,10 @@ def _latest_progress(records: Iterable[tuple[bytes, StepRecord]]) -> Iterable[ep
 
 def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, now_ms: int) -> ep.Open:
     opening = ep.Open()  # Setting the fields one by one is cheaper than passing them.
-    opening.service = row.target.service
-    opening.handler = row.target.handler
-    opening.protocol_version = PROTOCOL_VERSION
     opening.attempt = row.attempt
     opening.invocation_id = text_id
     opening.created_at_ms = row.created_ms
     opening.node_time_ms = now_ms
-    opening.features = FEATURES
     if key:
         opening.key = key
     if row.stream is not None:

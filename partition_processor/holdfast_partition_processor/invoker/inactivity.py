@@ -66,7 +66,7 @@ class InactivityMonitor:
         if attempt.stored_bytes < attempt.submitted_bytes or (attempt.is_parked and not attempt.must_suspend):
             attempt.excuse_silence(self.now_ms)  # The endpoint is waiting for the node.
             return
-        if attempt.session is not None and attempt.session.is_held_up and not attempt.must_suspend:
+        if (session := attempt.session) is not None and session.is_held_up and not attempt.must_suspend:
             attempt.excuse_silence(self.now_ms)  # A step keeps its process from sending heartbeats.
             return
         settings = attempt.resolved.settings

@@ -755,7 +755,7 @@ class Attempt:
         if self._journal.known_left and self._journal.delivered > self._replayed:
             self._replayed = self._journal.delivered
             self._stream.send([EXECUTING])
-        if self._capacity is not None and self._capacity.is_waiting(self):
+        if self._capacity is not None and self._capacity.is_watching and self._capacity.is_waiting(self):
             self._stream.send([EXECUTING])  # An older node can't take it back.
         if self._steps is None:
             if self.turns is not None and self.turns.is_waiting:

@@ -86,13 +86,16 @@ def issue_output(
 
 def _write_result(definition: HandlerDefinition, invocation: Invocation, journal: Journal, value: Any) -> bytes:
     """Serialise the handler's result. Raises TerminalError."""
-    serde, what = definition.resolved()[1], f"result of {definition.path}"
+    serde = definition.resolved()[1]
     try:
-        return wire.write_value(serde, value, what)
-    except TerminalError:
+        return serde.serialize(value)
+    except (ValueError, TypeError, TerminalError) as error:
+        what = f"result of {definition.path}"
         # An HTTP caller gets the JSON as it is, and the declared type does not read it.
         if journal.rules >= TASK_RULES and PATH_HEADER not in invocation.headers:
-            raise
+            if isinstance(error, TerminalError):
+                raise
+            raise wire.unserialisable(what, error) from error
     with allowing_changes():
         return wire.write_value(serde, value, what)
 

@@ -430,7 +430,8 @@ class AttemptSteps:
 
     def may_begin(self, step: Step) -> bool:
         """Return whether a step that has its thread and permits may begin. One that runs at most once asks the node."""
-        if (step.retry is not None or self._owner.turns is not None) and not self._has_turn(step):
+        is_limited = step.retry is not None and step.retry.max_attempts is not None
+        if (is_limited or self._owner.turns is not None) and not self._has_turn(step):
             return False
         if not step.policy.at_most_once:
             return True

@@ -138,7 +138,7 @@ class FrameReader(msgspec.Struct, eq=False):
         self.invocation = invocation
 
     def allow_awaiting(self) -> None:
-        """Restart the count of AwaitingOn frames in a row, because something else has happened or time has passed."""
+        """Restart the count of AwaitingOn frames in a row, because time has passed."""
         self._awaiting_frames = 0
 
     def read(self, data: bytes) -> Received:
@@ -185,11 +185,15 @@ class FrameReader(msgspec.Struct, eq=False):
             self._awaiting_frames = 0
         return received
 
-    def acknowledge_steps(self, notifications: bytes) -> bytes:
-        """Replace the outcome of each step that the endpoint has retained with an acknowledgement."""
+    def forward(self, notifications: bytes) -> bytes:
+        """Return the frames to send for ``notifications``, in which the outcome of each step that the endpoint has
+        retained is replaced with an acknowledgement. The handler may then report its waits again."""
+        self._awaiting_frames = 0
+        if not self.unacknowledged_steps:
+            return notifications
         parts: list[bytes] = []
-        position = 0
-        while position < len(notifications):
+        position, size = 0, len(notifications)
+        while position < size:
             code, _, length = unpack_header(notifications, position)
             head, start = position, position + HEADER_BYTES
             position = start + length

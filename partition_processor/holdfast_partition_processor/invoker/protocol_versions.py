@@ -40,10 +40,12 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
     """Return `Attempt.protocol` for the invocation's next attempt. Raises CatalogError if no version is common."""
     is_restate = uses_restate_sdk(deployment)
     low, high = deployment.min_protocol_version, deployment.max_protocol_version
-    if not is_restate:
-        low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION
-    else:
+    if is_restate:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)
+    elif low <= PROTOCOL_VERSION <= high and not invocation.protocol:
+        return 0
+    else:
+        low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION
     if invocation.commands > 1:  # The journal has more than the input.
         # Use the journal's recorded version. If none is recorded but the invocation is bound to a deployment, the
         # journal has the default version, PROTOCOL_VERSION. If neither is recorded, keep the choice above.

@@ -115,6 +115,14 @@ def wrap_task_group_exit(task_type: type[asyncio.Task[Any]], wrapper: Callable[.
     asyncio.TaskGroup.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
 
 
+def is_anyio_timeout(error: TimeoutError) -> bool:
+    """Return whether ``anyio.fail_after`` raised the error, which has no cause."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    return trace is not None and trace.tb_frame.f_globals.get("__name__") == "anyio._core._tasks"
+
+
 def is_anyio_reason(message: object) -> bool:
     """Return whether a message for `Task.cancel` comes from a cancel scope of anyio, which it then identifies."""
     return isinstance(message, str) and message.startswith(

@@ -11,8 +11,10 @@ from typing import Any
 import anyio
 import pytest
 
-from holdfast import Context, RetryPolicy, Service, TerminalError, saga
+from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler import context
+from holdfast._handler.diagnostics.failure import final_cause
+from holdfast._handler.journal.rules import FUTURE_RULES, TASK_RULES
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast.testing import Engine, HandlerFailed
 
@@ -81,6 +83,24 @@ async def test_a_thread_that_never_ends_is_named_and_the_undo_runs(monkeypatch: 
     async with Engine([shop]) as engine:
         with pytest.raises(TerminalError, match=r"could not be undone: .* its thread has not ended"):
             await engine.call(times_out, "timeout", 1)
+        assert world == ["asked", "refund"]
+
+
+async def test_a_second_cancellation_ends_the_wait_for_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_waiting, wait = asyncio.Event(), AbandonedThreads.wait
+
+    async def report(*args: Any) -> None:
+        is_waiting.set()
+        await wait(*args)
+
+    monkeypatch.setattr(AbandonedThreads, "wait", report)
+    async with Engine([shop], replay="never") as engine:
+        run = await engine.send(times_out, "timeout", 1)
+        await is_waiting.wait()
+        for _ in range(2):
+            await engine.cancel(run.id)
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
         assert world == ["asked", "refund"]
 
 
@@ -218,3 +238,12 @@ async def test_a_cancellation_that_is_replaced_by_another_exception_undoes(how: 
         with pytest.raises(TerminalError) as failed:
             await run.result()
     assert (failed.value.code, world) == (code, ["refund"])
+
+
+def test_an_invocation_of_the_previous_release_keeps_its_outcomes() -> None:
+    """Its sagas have undone nothing for these errors, and its journal may continue after them."""
+    wrapped, timeout = OrderError(), TimeoutError()
+    wrapped.__cause__, timeout.__cause__ = Cancelled(), asyncio.CancelledError()
+    for error in (wrapped, ExceptionGroup("tasks", [timeout])):
+        assert final_cause(error, FUTURE_RULES) is None
+        assert final_cause(error, TASK_RULES) is not None

@@ -33,6 +33,7 @@ from holdfast.errors import (
     text_of,
 )
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.asyncio_internals import is_anyio_timeout
 from holdfast_proto.framing import MessageType
 from holdfast_proto.quantity import BadQuantity
 
@@ -75,7 +76,7 @@ def final_cause(error: BaseException, rules: int) -> TerminalError | None:
     terminal = terminal_cause(error)
     if terminal is not None or rules < TASK_RULES:
         return terminal
-    if isinstance(error, TimeoutError) and _is_anyio_timeout(error):
+    if isinstance(error, TimeoutError) and is_anyio_timeout(error):
         return _timed_out(error)
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
@@ -93,14 +94,6 @@ def causes_of(error: BaseException) -> list[BaseException]:
 
 def _timed_out(error: TimeoutError) -> TerminalError:
     return TerminalError(text_of(error) or "timed out: the handler's own timeout expired", code=TIMED_OUT)
-
-
-def _is_anyio_timeout(error: TimeoutError) -> bool:
-    """Return whether ``anyio.fail_after`` raised the error, which has no cause."""
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        trace = trace.tb_next
-    return trace is not None and trace.tb_frame.f_globals.get("__name__") == "anyio._core._tasks"
 
 
 def _timeout_cause(error: TimeoutError) -> BaseException | None:

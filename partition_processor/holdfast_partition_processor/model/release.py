@@ -74,6 +74,8 @@ DETACHED_STEPS_FORMAT = 4
 """Introduced `Invocation.may_have_detached_steps`, and the withdrawal of one particular token of a step's start."""
 SIGNAL_RECORDS_FORMAT = 4
 """From this format on, an invocation's row records its latest cancellation, and counts its named signals."""
+LEFT_CALLS_FORMAT = 4
+"""From this format on, a checkpoint keeps track of the calls that it leaves running."""
 PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]

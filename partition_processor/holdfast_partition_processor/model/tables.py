@@ -122,7 +122,8 @@ class PromiseTerm(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str
     name: str
     until_ms: int
-    is_missed: bool  # If true, it can't be completed. Otherwise it was completed early, and is kept for a run.
+    is_missed: bool  # If true, it can't be completed.
+    used_digest: bytes = b""  # If set, this result is refused. With neither, it was completed early, for a run.
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True, gc=False):

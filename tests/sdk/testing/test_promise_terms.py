@@ -43,7 +43,7 @@ async def test_a_late_click_is_refused_and_the_next_run_gets_its_own(later: str)
         handle = await engine.send(run["ada"])
         await engine.call(approve["ada"], "grace")
         assert await handle.result() == "grace"
-        await engine.advance("4h")
+        await engine.advance("9h")
         assert rows(engine) == 0
         await engine.call(approve["ada"], "early")
         assert await engine.call(run["ada"]) == "early"
@@ -70,3 +70,28 @@ async def test_a_result_that_no_run_claims_is_deleted_and_reported(caplog) -> No
         assert await engine.call(run["ada"]) == "expired"
         await engine.advance("31d")
         assert rows(engine) == 0
+
+
+async def test_a_late_click_during_the_retention_does_not_admit_later_ones() -> None:
+    async with Engine([expense]) as engine:
+        assert await engine.call(run["ada"]) == "expired"
+        await engine.call(approve["ada"], "late")
+        await engine.advance("20d")
+        with pytest.raises(TerminalError, match="too late"):
+            await engine.call(approve["ada"], "later")
+        assert await engine.call(run["ada"]) == "expired"
+
+
+async def test_a_second_click_on_a_used_link_is_refused(caplog) -> None:
+    async with Engine([expense]) as engine:
+        for key in ("ada", "bob"):
+            await engine.call(approve[key], "grace")
+            assert await engine.call(run[key]) == "grace"
+        await engine.advance("4h")
+        with pytest.raises(TerminalError, match="too late"):
+            await engine.call(approve["ada"], "grace")
+        handle = await engine.send(run["ada"])
+        await engine.call(approve["ada"], "grace")
+        assert await handle.result() == "grace"
+        await engine.advance("9h")
+        assert (rows(engine), "promise" in caplog.text) == (0, False)

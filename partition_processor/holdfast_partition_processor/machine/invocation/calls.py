@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
-from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, retention
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
@@ -170,6 +170,7 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
     if update is None or update.row.status is Status.COMPLETED or not is_well_formed(sink):
         return
     if sink.incarnation and sink.incarnation != update.row.incarnation:
+        left_calls.note_result(context, update, sink)
         return
     update.complete(context, sink.notification, sink.completion_id, command.notification)
     lifecycle.save_and_wake(context, update)

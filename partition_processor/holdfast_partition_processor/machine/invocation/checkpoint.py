@@ -20,7 +20,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle, references
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
@@ -40,7 +40,7 @@ _SENT = b"sent "
 def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> None:
     """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
     signals = _unconsumed_signals(context, update, message)
-    signal_ids = _recent_signal_ids(context, update)
+    carried = _recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
     input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     assert input_frame is not None, "a running invocation has its input"
     entry = pb.InputCommandMessage.FromString(input_frame.raw[HEADER_BYTES:])
@@ -57,8 +57,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
     context.storage.put(t.JOURNAL, update.sub, _INDEX_0, Frame(raw, context.now_ms))
-    for key, at_ms in signal_ids:
-        context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, at_ms)
+    for key, value in carried:
+        context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, value)
     update.row = replace(
         references.after_checkpoint(context, update.row),
         incarnation=context.index,
@@ -80,6 +80,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
         update.notify(context, key_of(signal), MessageType.SIGNAL, signal.SerializeToString())
         if signal.HasField("signal_name"):
             update.count_signal(context)
+    if any(signal.signal_id == SIGNAL_CANCEL for signal in signals):
+        left_calls.cancel_all(context, update)
     reset = {"retry_count": 0, "unreached": 0, "failed_in_steps": 0, "last_progress_ms": context.now_ms}
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, **reset)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import (
     failure_handler,
+    left_calls,
     references,
     retention,
     step_failures,
@@ -435,6 +436,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
     if update.length > update.commands:  # Each call has a notification, so without any there are no callees.
         for callee in callees(context.storage, update.id):
             context.send(Kill(callee, parent=update.id))
+    left_calls.kill_all(context, update)
     finish(context, update, None, KILLED)
 
 

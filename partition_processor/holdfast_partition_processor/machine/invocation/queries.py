@@ -103,8 +103,8 @@ def callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
             yield callee
 
 
-def pending_callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
-    """Yield the ids of the callees whose results the caller has asked for and not received."""
+def pending_calls(storage: TableReader, caller: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the completion id and the callee of each call whose result the caller has not received."""
     group = t.sortable_id(caller)
     for _, frame in storage.scan(t.JOURNAL, group):
         if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
@@ -112,7 +112,7 @@ def pending_callees(storage: TableReader, caller: bytes) -> Iterator[bytes]:
             if storage.get(t.COMPLETED_COMMANDS, group, completion_key(call.result_completion_id)) is None:
                 callee = callee_of(storage, caller, call.invocation_id_notification_idx)
                 if callee is not None:
-                    yield callee
+                    yield call.result_completion_id, callee
 
 
 def _callee_in(frame: bytes) -> bytes | None:

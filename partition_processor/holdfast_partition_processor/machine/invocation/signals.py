@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import named_signal_key, sent_key, signal_key
 from holdfast_partition_processor.machine.objects import locks
@@ -113,6 +113,7 @@ def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.N
     if context.format >= SIGNAL_RECORDS_FORMAT:
         update.row = replace(update.row, cancelled_ms=context.now_ms)
     update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, signal.SerializeToString())
+    left_calls.cancel_all(context, update)
     if update.row.status in (Status.BACKING_OFF, Status.PAUSED):
         lifecycle.retry_now(context, update)
     else:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle, signals
-from holdfast_partition_processor.machine.invocation.queries import pending_callees
+from holdfast_partition_processor.machine.invocation.queries import pending_calls
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model.command import AttemptFailed, Cancel, Failure, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
@@ -87,7 +87,7 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
     cause = update.row.stop.cause
     if last.failure.message != cause.message and update.row.has_reached_app:
         cause = replace(cause, message=f"{cause.message}; and its handler could not finish: {last.failure.message}")
-    for callee in pending_callees(context.storage, update.id):
+    for _, callee in pending_calls(context.storage, update.id):
         context.send(Cancel(callee))
     update.row = replace(update.row, last_failure=last)
     lifecycle.finish(context, update, None, cause)

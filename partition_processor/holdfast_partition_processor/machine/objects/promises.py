@@ -5,6 +5,7 @@ last one, and a late approval of the last must not approve the next. So such a p
 
 ========================================  ===========================================================================
 the last run ended while waiting for it   It is *missed*: completing it fails, until a run starts or the term ends.
+the last run had its result               It is *used*: completing it with the same result fails likewise.
 otherwise                                 Its result is kept as long as a run's would be. If no run starts by then, it
                                           is deleted, and the leader reports that.
 ========================================  ===========================================================================
@@ -16,21 +17,27 @@ from __future__ import annotations
 
 import hashlib
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import PromiseDropped
 from holdfast_partition_processor.model.command import Failure, HandlerType, ResponseSink
 from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import PROMISE_TERMS_FORMAT
 from holdfast_partition_processor.model.tables import Promise, PromiseTerm, TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 ALREADY_COMPLETED = Failure(409, "the promise was already completed")
 MISSED = Failure(410, "too late: the run that waited for this promise has ended, and its key has no new run")
+USED = Failure(410, "too late: the last run had this result of the promise already, and its key has no new run")
 WORKFLOW_PURGED = Failure(410, "the workflow was purged before this promise was completed")
 MISSED_MS = 30 * 86_400_000
 """The term of a missed promise. It costs two small rows, so it can't be endless."""
+USED_RETENTIONS = 7
+"""The term of a used promise, in retentions of its run, up to `MISSED_MS`. Most promises get one, so it is shorter."""
 EARLY_MS_MIN = 10_000
 """The shortest term of a promise that is completed early, so that this works for a workflow without retention."""
 _PENDING = Promise()
@@ -66,8 +73,12 @@ def complete(
         term = context.storage.get(t.PROMISE_TERMS, b"", _timer_of(workflow, key, name))
         if term is not None and term.is_missed:
             return MISSED
+        if term is not None and term.used_digest == _digest(result):
+            return USED
         until_ms = t.clamp_time(context.now_ms + max(retention_ms or 0, EARLY_MS_MIN))
         _set_term(context, PromiseTerm(workflow, key, name, until_ms, is_missed=False))
+    if has_terms and (missed := _sinks_of_ended_run(context, workflow, key, promise)):
+        result = replace(result, waiting=missed)  # It stays missed.
     context.storage.put(t.PROMISES, update.object, name.encode(), result)
     for sink in promise.waiting:
         context.respond(sink, result.value, result.failure)
@@ -78,13 +89,17 @@ def delete_all(context: ApplyContext, run: InvocationUpdate) -> None:
     """Delete the promises of a run that has ended. Handlers that wait for one fail, rather than wait for ever."""
     workflow, key = run.row.target.service, run.row.target.key or ""
     for sub, promise in list(context.storage.scan(t.PROMISES, run.object)):
-        for sink in promise.waiting:
+        for sink in () if is_completed(promise) else promise.waiting:
             context.respond(sink, None, WORKFLOW_PURGED)
         if context.format < PROMISE_TERMS_FORMAT:
             continue
         if any(sink.caller == run.id for sink in promise.waiting):
             until_ms = t.clamp_time(context.now_ms + MISSED_MS)
             _set_term(context, PromiseTerm(workflow, key, sub.decode(), until_ms, is_missed=True))
+        elif is_completed(promise) and run.row.completion_retention_ms > 0:
+            until_ms = t.clamp_time(context.now_ms + min(USED_RETENTIONS * run.row.completion_retention_ms, MISSED_MS))
+            term = PromiseTerm(workflow, key, sub.decode(), until_ms, is_missed=False, used_digest=_digest(promise))
+            _set_term(context, term)
         else:
             _drop_term(context, _timer_of(workflow, key, sub.decode()))
     context.storage.delete_group(t.PROMISES, run.object)
@@ -95,7 +110,7 @@ def end_term(context: ApplyContext, timer: bytes) -> None:
     term = context.storage.get(t.PROMISE_TERMS, b"", timer)
     assert term is not None, "a term and its timer are deleted together"
     context.storage.delete(t.PROMISE_TERMS, b"", timer)
-    if not term.is_missed and not _has_run(context, term.workflow, term.key):
+    if not (term.is_missed or term.used_digest) and not _has_run(context, term.workflow, term.key):
         context.storage.delete(t.PROMISES, t.object_group(term.workflow, term.key), term.name.encode())
         context.actions.append(PromiseDropped(term.workflow, term.key, term.name))
 
@@ -104,6 +119,21 @@ def _has_run(context: ApplyContext, workflow: str, key: str) -> bool:
     """Return whether the key has a run that will delete its promises: one that is delayed, active or retained."""
     run = context.storage.get_invocation(t.sortable_id(workflow_id(workflow, key)))
     return run is not None and not run.object_purged
+
+
+def _sinks_of_ended_run(context: ApplyContext, workflow: str, key: str, promise: Promise) -> tuple[ResponseSink, ...]:
+    """Return where the key's run waited for the promise, if that run has ended."""
+    if not promise.waiting:
+        return ()
+    run_id = workflow_id(workflow, key)
+    run = context.storage.get_invocation(t.sortable_id(run_id))
+    has_ended = run is not None and run.status is Status.COMPLETED
+    return tuple(sink for sink in promise.waiting if has_ended and sink.caller == run_id)
+
+
+def _digest(result: Promise) -> bytes:
+    content = b"value " + (result.value or b"") if result.failure is None else result.failure.message.encode()
+    return hashlib.blake2b(content, digest_size=8).digest()
 
 
 def _set_term(context: ApplyContext, term: PromiseTerm) -> None:

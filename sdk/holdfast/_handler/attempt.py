@@ -632,7 +632,7 @@ class Attempt:
                 notes_of(self._invocation, stored.step).progress = value
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         if detached:
-            if outcome is not None and is_retried(outcome):  # The next attempt may get as far as the other steps.
+            if outcome is not None and is_retried(outcome, self._journal):  # The next attempt may reach the others.
                 issued = {step.completion_id for step in context.new_steps}
                 if unreached := [step for step in detached if step.completion_id not in issued]:
                     self._environment.steps.detached.keep(self._invocation, unreached)

@@ -120,7 +120,10 @@ class SessionHost(ABC):
         def receive(flush: bytes) -> None:
             # Handlers run inside this function. It is a loop callback, because they must not run inside a task.
             try:
+                was_ready = session.ready
                 session.receive(flush)
+                if not was_ready and session.ready:
+                    session.report_capacity()
             except SessionViolation as error:
                 logger.warning("session with %s ended: %s", session.peer_name, error)
                 call.protocol.flush()  # Send the hello, if it is still pending.

@@ -100,7 +100,7 @@ class Capacity:
     def __init__(
         self, steps: StepExecutor, handler_threads: WorkerThreads, concurrency: int | None, *, can_invite: bool
     ) -> None:
-        self.slots = None if concurrency is None else Slots[Claimant](concurrency)
+        self.slots = None if concurrency is None else Slots[Claimant](concurrency, steps.abandoned)
         self.is_watching = self.slots is not None
         """Whether attempts must call `may_run`, `changed` and `ended`. Otherwise they cost nothing here."""
         self.is_wanted = False
@@ -121,6 +121,8 @@ class Capacity:
         self._is_check_due = False
         self._timer: asyncio.TimerHandle | None = None
         steps.on_wait, steps.on_late = self._step_waits, self._step_is_late
+        if self.slots is not None:
+            steps.abandoned.on_ended = self.check_soon
 
     def need_of(self, definition: HandlerDefinition) -> Pool | None:
         return self._needs.get(definition.path)

@@ -1,7 +1,8 @@
 """The slots of a process that is served with ``concurrency``.
 
 An attempt holds a *slot* while its handler or one of its steps runs, and between two steps. It gives the slot up when
-it waits for anything else, and needs one again to continue.
+it waits for anything else, and needs one again to continue. Threads that outlive their steps occupy one slot for each
+invocation.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import OrderedDict
 from time import monotonic
 from typing import Generic, TypeVar
 
+from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.step import RUNNING, Step
 
 A = TypeVar("A")
@@ -18,8 +20,9 @@ A = TypeVar("A")
 class Slots(Generic[A]):
     """Implements `Pool`. Attempts that continue get a slot before those that begin."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, abandoned: AbandonedThreads) -> None:
         self.size = size
+        self._abandoned = abandoned
         self.ended = 0
         self.held_seconds = 0.0
         self.holders: dict[A, float] = {}
@@ -34,7 +37,7 @@ class Slots(Generic[A]):
 
     @property
     def free(self) -> int:
-        return max(0, self.size - len(self.holders) - len(self._detached))
+        return max(0, self.size - len(self.holders) - len(self._detached) - self._abandoned.invocations)
 
     @property
     def waiting(self) -> int:

@@ -20,6 +20,13 @@ class AbandonedThreads:
 
     def __init__(self) -> None:
         self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id
+        self.on_ended: Callable[[], None] = lambda: None
+        """Called when the last abandoned thread of an invocation has ended."""
+
+    @property
+    def invocations(self) -> int:
+        """The number of invocations that have abandoned threads."""
+        return len(self._jobs)
 
     def add(self, invocation_id: str, step: int, job: Job) -> None:
         """Remember ``job`` until it ends."""
@@ -32,6 +39,7 @@ class AbandonedThreads:
             del jobs[job]
             if not jobs:
                 del self._jobs[invocation_id]
+                self.on_ended()
 
         job.on_end.append(forget)
 

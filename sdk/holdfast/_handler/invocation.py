@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Protocol
 
 import msgspec
@@ -17,6 +16,7 @@ import msgspec
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.emitted_items import EmittedItems
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.trace import Trace
@@ -56,14 +56,6 @@ class ActiveAttempt(Protocol):
     def check_features(self, what: str, level: int = 1) -> None:
         """Raise RetryableError if some nodes are too old to do ``what``."""
         ...
-
-
-@dataclass(slots=True)
-class EmittedItems:
-    """The items of one execution of a step."""
-
-    values: list[bytes] = field(default_factory=list[bytes])  # empty if they became too many to keep
-    size: int = 0  # in bytes
 
 
 class Invocation(msgspec.Struct, eq=False):

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
-from holdfast._handler.steps import items as step_items
+from holdfast._handler.steps import emitted_items
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
@@ -234,9 +234,19 @@ async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
         assert gate.started == 1
 
 
-@pytest.mark.parametrize(("kept_bytes", "executions"), [(step_items.RESENT_BYTES_MAX, 1), (40, 2)])
-async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, monkeypatch) -> None:
-    monkeypatch.setattr(step_items, "RESENT_BYTES_MAX", kept_bytes)
+@pytest.mark.parametrize(
+    ("changed", "executions"),
+    [
+        ({}, 1),
+        ({"MEMORY_BYTES_MAX": 0}, 1),
+        ({"MEMORY_BYTES_MAX": 50}, 1),
+        ({"RESENT_BYTES_MAX": 40}, 2),
+        ({"MEMORY_BYTES_MAX": 0, "TemporaryFile": partial(open, "/no/such/folder/items", "wb")}, 2),
+    ],
+)
+async def test_readers_get_each_item_of_the_step_once(changed, executions, monkeypatch) -> None:
+    for name, value in changed.items():
+        monkeypatch.setattr(emitted_items, name, value)
     gate, detached, adopted = Gate(), asyncio.Event(), asyncio.Event()
 
     async def tell() -> str:
@@ -258,6 +268,24 @@ async def test_readers_get_each_item_of_the_step_once(kept_bytes, executions, mo
         assert await handle.result() == "done"
         assert [item async for item in handle.stream(str)] == ["before", "between", "after"]
         assert gate.started == executions
+
+
+async def test_a_step_is_adopted_with_more_items_than_it_keeps_in_memory() -> None:
+    gate, items = Gate(), [str(number) * 900_000 for number in range(6)]
+
+    async def tell() -> str:
+        for item in items:
+            await emit(item)
+        return await gate.waits()
+
+    service, do = serving(tell)
+    async with Engine([service], replay="never") as engine:
+        handle = await start(engine, do, gate)
+        await interrupt(engine, "session")
+        await pass_time(engine, 5)
+        gate.open.set()
+        assert (await handle.result(), gate.started) == ("done", 1)
+        assert [item async for item in handle.stream(str)] == items
 
 
 class Reversed:

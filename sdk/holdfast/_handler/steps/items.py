@@ -15,15 +15,14 @@ from threading import Lock, get_ident
 from typing import Any, cast
 
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.emitter import ITEM_OVERHEAD_BYTES, Emitter, serialize_item
-from holdfast._handler.invocation import CURRENT, ActiveAttempt, EmittedItems, current
+from holdfast._handler.emitter import Emitter, serialize_item
+from holdfast._handler.invocation import CURRENT, ActiveAttempt, current
+from holdfast._handler.steps.emitted_items import EmittedItems
 from holdfast._handler.steps.execution import note_progress, step_cancelled
 from holdfast._handler.steps.step import Step
 from holdfast.errors import UsageError
 from holdfast.serde import Serde
 
-RESENT_BYTES_MAX = 4 * 1024 * 1024
-"""A step's items are kept up to this size until its result is recorded. A step with more is not adopted, but rerun."""
 _ADOPTION = Lock()
 """Keeps a step's thread from emitting while the step moves to another attempt."""
 
@@ -53,11 +52,7 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
         if invocation.emitted is None:
             invocation.emitted = {}
         retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
-        retained.size += len(content) + ITEM_OVERHEAD_BYTES
-        if retained.size <= RESENT_BYTES_MAX:
-            retained.values.append(content)
-        else:
-            retained.values.clear()
+        retained.add(content)
         attempt = invocation.active_attempt
         if attempt is None:
             return _ACCEPTED
@@ -80,10 +75,10 @@ def move_items(steps: list[Step], attempt: ActiveAttempt) -> list[Step]:
         for step in steps:
             retained = (step.invocation.emitted or {}).get(step.completion_id)
             if retained is not None:
-                if retained.size > RESENT_BYTES_MAX:
+                if not retained.is_complete:
                     continue
                 # The leading None retracts the items that the node already has.
-                for value in (None, *retained.values):
+                for value in (None, *retained):
                     attempt.emitter.add(step.completion_id, value)
             step.invocation.active_attempt = attempt
             moved.append(step)

@@ -5,6 +5,7 @@ tests/system/http_apps runs them against a node."""
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
 import threading
 import time
@@ -15,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, DefinitionError, ObjectContext, Service, VirtualObject, asgi, aws_lambda
+from holdfast import Context, DefinitionError, ObjectContext, Service, VirtualObject, asgi, aws_lambda, step_cancelled
 from holdfast._http.identity import _decode_key
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity, base58, make_key
 from holdfast_proto import endpoint_pb2 as ep
@@ -63,13 +64,15 @@ def opening(key: str = "a", **fields: Any) -> bytes:
 class Request:
     """A running request to an application. Its body arrives in ``pieces``."""
 
-    def __init__(self, app: asgi.Application, path: str, pieces: list[bytes], headers: Any = ()) -> None:
+    def __init__(
+        self, app: asgi.Application, path: str, pieces: list[bytes], headers: Any = (), server: Any = None
+    ) -> None:
         self.status, self.body = 0, b""
         self.incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         for number, piece in enumerate(pieces, 1):
             self.incoming.put_nowait({"type": "http.request", "body": piece, "more_body": number < len(pieces)})
         headers = [(b"content-type", http_binding.INVOCATION_TYPE), *headers]
-        scope = {"type": "http", "method": "POST", "path": f"/mounted{path}", "headers": headers}
+        scope = {"type": "http", "method": "POST", "path": f"/mounted{path}", "headers": headers, "server": server}
         self.task = asyncio.create_task(app(scope, self.incoming.get, self._send))
 
     async def _send(self, message: Any) -> None:
@@ -172,6 +175,54 @@ async def test_a_lost_request_stops_its_step(how: str) -> None:
     else:
         request.task.cancel()
     await until(lambda: events == ["started", "stopped"] and request.task.done())
+    await app.close()
+
+
+@pytest.mark.parametrize(("asks", "executions"), [(False, 1), (True, 2)])
+async def test_the_thread_of_a_lost_request_is_adopted_unless_it_was_told_to_stop(asks, executions) -> None:
+    bank, begun, told, release = Service("bank"), [], threading.Event(), threading.Event()
+
+    def transfer() -> int:
+        begun.append(None)
+        while not release.wait(0.001):
+            if asks and step_cancelled():
+                told.set()
+        return len(begun)
+
+    @bank.handler
+    async def pay(ctx: Context) -> int:
+        events.append("attempt")
+        return await ctx.run(transfer)
+
+    events.clear()
+    app = asgi.app([bank], log_level=None)
+    lost = Request(app, "/invoke/bank/pay", [opening("")])
+    await until(lambda: begun)
+    lost.incoming.put_nowait({"type": "http.disconnect"})
+    await lost.task
+    await until(lambda: told.is_set() or not asks)
+    request = Request(app, "/invoke/bank/pay", [opening("")])
+    await until(lambda: len(events) == 2)
+    release.set()
+    await request.task
+    await app.close()
+    (result,) = [body for code, _, body in split_frames(request.body) if code == M.PROPOSE_RUN_COMPLETION]
+    assert (pb.ProposeRunCompletionMessage.FromString(result).value, len(begun)) == (b"%d" % executions, executions)
+
+
+async def test_an_app_takes_work_only_while_its_server_listens() -> None:
+    app = asgi.app([box], log_level=None)
+
+    async def last_frame(server: Any) -> int:
+        request = Request(app, PATH, [opening(features=5)], server=server)
+        await request.task
+        return [code for code, _, _ in split_frames(request.body)][-1]
+
+    for _ in range(2):  # The second time, the server has been started again.
+        with socket.create_server(("127.0.0.1", 0)) as listening:
+            address = listening.getsockname()
+            assert await last_frame(address) == M.END
+        assert await last_frame(address) == M.HAND_BACK
     await app.close()
 
 

@@ -365,6 +365,18 @@ class Attempt:
         if self.phase is not ENDED:
             self._close(detach)
 
+    def lose_request(self) -> None:
+        """End because the HTTP request is gone. The node may have killed the invocation, or may try another process."""
+        if self._steps is not None:
+            self._steps.stop_running()
+        self.abort(detach=True)
+
+    def drain(self) -> None:
+        """Hand the attempt back as soon as no step runs, because the process is stopping."""
+        if not (self.is_new and not self.has_detached_steps and self.hand_back(SHUTTING_DOWN)):
+            self.withhold_steps()
+            self.half_close()
+
     def cut_off_steps(self, reason: str) -> bool:
         """See `AttemptSteps.cut_off`."""
         return self._steps is not None and self._steps.cut_off(reason)

@@ -30,6 +30,7 @@ from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
 from holdfast._http.identity import IdentityKeys
+from holdfast._http.listeners import POLL_SECONDS, Listeners
 from holdfast._http.messages import (
     REQUEST_SECONDS_MAX,
     SECONDS_LEFT,
@@ -106,6 +107,9 @@ class Application:
         self._context = copy_context()  # Handlers must not see the variables of the request that came first.
         self._environment: AttemptEnvironment | None = None
         self._threads: list[WorkerThreads] = []
+        self._listeners = Listeners()
+        self._requests: set[AttemptRequest] = set()
+        self._poll: asyncio.TimerHandle | None = None  # while requests are open
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -136,6 +140,7 @@ class Application:
     async def _route(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> None:
         match scope["method"], scope["path"].split("/")[-3:]:
             case "POST", ["invoke", service, handler]:
+                self._listeners.note_request(scope.get("server"))
                 await self._invoke(service, handler, headers, receive, send, scope.get(SECONDS_LEFT))
             case "GET" | "POST", [*_, "discover"]:
                 self._verify(headers, "/discover")
@@ -190,9 +195,29 @@ class Application:
         head = RequestHead(definition, is_bidirectional, _number(headers, binding.LOG_LEVEL_HEADER), signed_key)
         # Each request gets its own copy, because any node may have sent it.
         environment = self._shared_environment().for_node(suspends_eagerly=not is_bidirectional)
-        await AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max).run(
-            receive, send, seconds_left
-        )
+        request = AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max)
+        self._requests.add(request)
+        if self._poll is None or environment.steps.is_draining:
+            self._watch_server(environment.steps)
+        try:
+            await request.run(receive, send, seconds_left)
+        finally:
+            self._requests.remove(request)
+            if not self._requests and self._poll is not None:
+                self._poll.cancel()
+                self._poll = None
+
+    def _watch_server(self, steps: StepExecutor) -> None:
+        """Drain while the server is stopping: its exit would cut off the steps that began now."""
+        if self._poll is not None:
+            self._poll.cancel()
+        self._poll = steps.loop.call_later(POLL_SECONDS, self._watch_server, steps)
+        if not self._listeners.are_closed:
+            steps.end_drain()
+        elif not steps.is_draining:
+            steps.drain()
+            for request in self._requests:
+                steps.loop.call_soon(request.drain)
 
     def _shared_environment(self) -> AttemptEnvironment:
         """Return the environment of the running loop. Test clients may use another loop for each request."""

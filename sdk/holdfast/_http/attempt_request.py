@@ -78,6 +78,7 @@ class AttemptRequest:
         self._output: list[bytes] = []
         self._output_bytes = 0
         self._is_running = False  # the handler may advance
+        self._is_draining = False  # the attempt knows that the process drains
         self._has_ended = False  # no further frames are produced
         self._refusal: Refused | None = None
         self._changed = asyncio.Event()
@@ -189,7 +190,15 @@ class AttemptRequest:
             self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, self._attempt)
             if self._starts:
                 self._loop.call_later(START_SECONDS_MAX, self._check_starts, self._attempt)
+        if self._environment.steps.is_draining and not self._is_draining:
+            self._is_draining = True
+            self._attempt.drain()
         self._attempt.advance()
+
+    def drain(self) -> None:
+        """Let the attempt know that the process has begun to drain."""
+        if self._is_running:
+            self._advance()
 
     def _check_starts(self, attempt: Attempt) -> None:
         """Withdraw the starts of steps that can't begin: the thread that they had in the previous request is taken."""
@@ -224,11 +233,11 @@ class AttemptRequest:
         self._abort()
 
     def _abort(self) -> None:
-        """Stop the handler and its steps. They are not detached: the next attempt may reach any other process."""
+        """Stop the handler and its steps."""
         self._has_ended = True
         self._changed.set()
         if self._attempt is not None:
-            self._attempt.abort()
+            self._attempt.lose_request()
 
     @property
     def congested(self) -> bool:

@@ -77,6 +77,10 @@ class Jobs:
             return await ctx.step(limit=shared, at_most_once=True)(self._work, label)
 
         @service.handler
+        async def hasty_job(ctx: Context, label: str) -> str:
+            return await ctx.step(timeout=0.05, at_most_once=True)(self._work, label)
+
+        @service.handler
         async def late_job(ctx: Context, label: str) -> str:
             await ctx.run(self._note, f"before {label}")
             await ctx.sleep(0.3)
@@ -296,6 +300,51 @@ async def test_a_flood_that_waits_for_threads_holds_up_no_handler_that_needs_non
         await queued(node, jobs, 9)
         for each in (jobs, other):
             assert await results(node, await send(node, each, "parent", 1)) == [1]
+
+
+async def test_a_thread_that_outlives_its_timeout_counts_towards_the_concurrency(node):
+    jobs = Jobs()
+    async with served(node, "worker", jobs, concurrency=1):
+        (first,) = await send(node, jobs, "hasty_job", "first")
+        with pytest.raises(TerminalError, match="took longer"):
+            await results(node, [first])
+        await soon(lambda: [each["free_capacity"] for each in listed(node, jobs.name)] == [0], "the worker is full")
+        ids = await send(node, jobs, "thread_job", "second")
+        await queued(node, jobs, 1)
+        jobs.let_end()
+        assert (await results(node, ids), jobs.most_running) == (["second"], 1)
+
+
+async def test_a_worker_reports_its_capacity_when_it_connects(node, monkeypatch):
+    monkeypatch.setattr("holdfast._session_host.STEP_HEARTBEAT_SECONDS", 3_600)
+    jobs = Jobs()
+    async with served(node, "worker", jobs, concurrency=2):
+        await soon(lambda: [each["capacity"] for each in listed(node, jobs.name)] == [2], "it has reported")
+
+
+async def test_a_server_that_is_stopping_begins_no_step(node):
+    jobs = Jobs()
+    app = holdfast.asgi.app([jobs.service], log_level=None, step_threads=1)
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None))
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        address = listening.getsockname()
+        serving = asyncio.create_task(server.serve([listening]))
+        await command(node, "deployments", "register", f"http://127.0.0.1:{address[1]}", "--http1")
+        ids = await send(node, jobs, "wide_job", "")
+        await until(lambda: jobs.begun)
+        server.should_exit = True
+        await until(lambda: listening.fileno() < 0)
+        await asyncio.sleep(0.2)
+        jobs.let_end()
+        await serving
+    assert jobs.begun == ["0"]
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
+    with socket.create_server(address) as listening:
+        serving = asyncio.create_task(server.serve([listening]))
+        assert (await results(node, ids), jobs.begun) == ([numbered(4)], numbered(4))
+        server.should_exit = True
+        await serving
+    await app.close()
 
 
 async def test_services_take_turns(node):

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from holdfast import Context, Limit, OutcomeUnknown, RetryPolicy, Service, TerminalError, asgi, aws_lambda, serve
 from tests.system.effects import ledger
-from tests.system.effects.programs import Call, Sleep, Stages, Step
+from tests.system.effects.programs import Call, Sleep, Stages, Step, Stumble
 
 THREADS = int(os.environ.get("THREADS", "4"))
 LIMITS = {"": None, "process": Limit(2), "cluster": Limit(6, "effects")}
@@ -74,11 +74,22 @@ async def run_step(ctx: Context, step: Step) -> None:
         note("result", step)
 
 
-async def run_item(ctx: Context, item: Step | Sleep | Call) -> None:
+def stumble(item: Stumble) -> None:
+    try:
+        Path(os.environ["LEDGER"]).with_name("stumbled-" + item.name.replace("/", "-")).touch(exist_ok=False)
+    except FileExistsError:
+        return
+    raise ConnectionError("the handler's own code has failed")
+
+
+async def run_item(ctx: Context, item: Step | Sleep | Stumble | Call) -> None:
     if isinstance(item, Step):
         await run_step(ctx, item)
     elif isinstance(item, Sleep):
         await ctx.sleep(item.seconds)
+    elif isinstance(item, Stumble):
+        await ctx.sleep(item.seconds)
+        stumble(item)
     else:
         await ctx.call(run_program, item.stages)
 

@@ -77,6 +77,8 @@ class Fleet:
     def drained(self) -> Iterator[None]:
         process = self._take()
         os.kill(process.pid, signal.SIGTERM)
+        if not self.has_sessions:  # The other apps note it themselves.
+            self.note("draining", process.pid, time.monotonic())
         if self.transport == "workers":
             self._replace()
             yield

@@ -22,11 +22,18 @@ class Sleep(msgspec.Struct, tag=True):
     seconds: float
 
 
+class Stumble(msgspec.Struct, tag=True):
+    """After a sleep the handler's own code raises, once, while the other items of the stage may run."""
+
+    name: str
+    seconds: float
+
+
 class Call(msgspec.Struct, tag=True):
-    stages: list[list[Step | Sleep | Call]]
+    stages: list[list[Step | Sleep | Stumble | Call]]
 
 
-Stages = list[list[Step | Sleep | Call]]
+Stages = list[list[Step | Sleep | Stumble | Call]]
 """The stages run in order, and the items of one stage concurrently."""
 
 
@@ -37,10 +44,12 @@ def draw_program(source: Random, name: str, depth: int = 1) -> Stages:
     ]
 
 
-def _draw_item(source: Random, name: str, depth: int) -> Step | Sleep | Call:
+def _draw_item(source: Random, name: str, depth: int) -> Step | Sleep | Stumble | Call:
     chance = source.random()
     if chance < 0.1:
         return Sleep(source.uniform(0, 1))
+    if chance > 0.92:
+        return Stumble(name, source.uniform(0, 0.5))
     if chance < 0.2 and depth:
         return Call(draw_program(source, name, depth - 1))
     step = Step(name, source.choice(("def", "def", "async", "closure")), source.choice((0, 0.1, 0.3, 0.6, 1.5)))

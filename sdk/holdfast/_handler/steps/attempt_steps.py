@@ -264,6 +264,7 @@ class AttemptSteps:
         ]
         for old in same:
             new = unmatched[old.completion_id]
+            old.end_doubt()
             if old.phase is CANCELLED:
                 new.set_start_token(old.start_token)
             elif old.error and old.failures > new.failures and not new.is_settled:
@@ -563,6 +564,18 @@ class AttemptSteps:
             assert step.execution is not None, "it is RUNNING"
             step.execution.expire(reason)
         return True
+
+    def stop_running(self) -> None:
+        """Stop the running steps of a lost request, just before `close` detaches the others.
+
+        A thread goes on anyway, so it can still be adopted if it does not ask `step_cancelled` meanwhile. That excludes
+        one under a cluster-wide limit, whose permit the node has released."""
+        for step in [step for step in self.executing if step.phase is RUNNING]:
+            if step.has_begun and step.thread_runs and step.completion_id not in self._permit_requests:
+                step.doubt()
+            else:
+                self._executor.cancel(step)
+        self.forget_failures()
 
     def forget_failures(self) -> None:
         """Pass no failure counts on to the next attempt. Call this just before `close`."""

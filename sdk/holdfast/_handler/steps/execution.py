@@ -64,7 +64,7 @@ def step_cancelled() -> bool:
 
     An ``async def`` step is cancelled like any asyncio task."""
     step: Step | None = getattr(_thread_state, "step", None)
-    if step is not None and step.is_settled:
+    if step is not None and (step.is_in_doubt or step.is_settled):
         step.tell_to_stop()
     return step is not None and (_thread_state.job.abandoned or step.is_told_to_stop)
 

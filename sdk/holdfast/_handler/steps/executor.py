@@ -90,6 +90,9 @@ class StepExecutor:
     def drain(self) -> None:
         self.is_draining = True
 
+    def end_drain(self) -> None:
+        self.is_draining = False
+
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable:
         return self.loop.call_later(delay_ms / 1000, callback)
 

@@ -18,6 +18,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from enum import IntEnum, auto
+from threading import Lock
 from types import FunctionType, MethodType
 from typing import Any, Protocol, cast
 
@@ -42,6 +43,9 @@ from holdfast_proto.framing import FRAME_BYTES_MAX
 
 STARTED_STEPS: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default=None)
 """The list in which the enclosing `saga` collects the completion ids of the steps that its block starts."""
+
+_TELLING = Lock()
+"""Keeps a step's thread from being told to stop while the step is adopted."""
 
 
 class StepKind(msgspec.Struct, frozen=True):
@@ -262,7 +266,8 @@ class Step(msgspec.Struct, eq=False):
     started_ms: int = 0  # when it first began or failed in this attempt, on the executor's clock
     requested_ms: int | None = None  # the delay that its last failure has asked for
     is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
-    is_told_to_stop: bool = False  # `step_cancelled` said that the handler gave it up, so its result may be partial
+    is_told_to_stop: bool = False  # `step_cancelled` has said yes, so its result may be partial
+    is_in_doubt: bool = False  # detached from a request, whose loss may mean that the invocation was killed
 
     @property
     def name(self) -> str:
@@ -376,8 +381,16 @@ class Step(msgspec.Struct, eq=False):
         self.future = None
 
     def tell_to_stop(self) -> None:
-        """This may be called in the step's thread."""
-        self.is_told_to_stop = True
+        """Record that `step_cancelled` says yes, unless the step is wanted again. This is called in its thread."""
+        with _TELLING:
+            self.is_told_to_stop |= self.is_settled or self.is_in_doubt
+
+    def doubt(self) -> None:
+        self.is_in_doubt = True
+
+    def end_doubt(self) -> None:
+        with _TELLING:
+            self.is_in_doubt = False
 
     def adopt(self, holder: StepHolder, issued: Step) -> None:
         """Stand in for the same step as a later attempt has issued it."""

@@ -146,6 +146,7 @@ class FrameReader(msgspec.Struct, eq=False):
         received = Received()
         handler = self.invocation.target.type
         storable = _STORED_FOR_RESTATE if self.protocol else _STORED_IN_SESSIONS
+        frame: ParsedFrame | None
         try:
             for code, flags, body in split_frames(data):
                 if received.ended:
@@ -157,12 +158,9 @@ class FrameReader(msgspec.Struct, eq=False):
                     frame = ParsedFrame(code, body, None, validate(code, body, handler))
                 else:
                     frame = _EMPTY_END
-                if code in _READERS:
-                    checked = _READERS[code](self, received, frame, flags)
-                    if checked is None:
-                        received.control_bytes += HEADER_BYTES + len(body)
-                        continue
-                    frame = checked
+                if code in _READERS and (frame := _READERS[code](self, received, frame, flags)) is None:
+                    received.control_bytes += HEADER_BYTES + len(body)
+                    continue
                 received.stored.append(frame)
                 if code in _COMMANDS:
                     if flags & REQUESTED_ACK:

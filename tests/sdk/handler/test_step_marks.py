@@ -18,7 +18,7 @@ def step(*args):
 
 
 def mark(*args):
-    return arguments_field(step, args, {})
+    return arguments_field(step, args, {}, None)
 
 
 def containing_itself(number):

@@ -49,6 +49,7 @@ class SessionHost(ABC):
         self._invitations = Invitations(environment.capacity)
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
+        environment.steps.isolation.flush = self._flush
 
     @property
     def attempts(self) -> int:
@@ -74,6 +75,15 @@ class SessionHost(ABC):
         while (self.attempts or steps.detached.awaits_adoption) and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(IDLE_POLL_SECONDS)
         self._has_drained = True
+        for step in steps.detached.running_steps():
+            logger.warning(
+                "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
+                step.name,
+                step.invocation.path,
+                step.invocation.id,
+                seconds,
+                "its outcome is unknown" if step.policy.at_most_once else "it runs again",
+            )
         steps.detached.close()
         steps.stalls.close()
         for server in self._servers:
@@ -96,6 +106,10 @@ class SessionHost(ABC):
         self._environment.steps.drain()
         for session in list(self._sessions):
             session.withhold_steps()
+
+    def _flush(self) -> None:
+        for session in list(self._sessions):
+            session.flush_now()
 
     def _announce_silence(self, milliseconds: int) -> None:
         for session in list(self._sessions):

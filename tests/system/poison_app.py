@@ -33,6 +33,24 @@ async def batch(ctx: Context, names: list[str]) -> list[str]:
     return await asyncio.gather(*(ctx.call(run, name) for name in names))
 
 
+async def linger() -> str:
+    with open(os.environ["BEGUN"], "a") as file:  # noqa: ASYNC230
+        is_first = not file.tell()
+        file.write("innocent\n")
+    await asyncio.sleep(600 if is_first else 0)
+    return "done"
+
+
+@jobs.handler
+async def innocent(ctx: Context) -> str:
+    return await ctx.step(retry=RetryPolicy(max_attempts=1))(linger)
+
+
+@jobs.handler
+async def poisoned(ctx: Context) -> None:
+    os._exit(13)
+
+
 app = asgi.app([jobs])
 
 if __name__ == "__main__":

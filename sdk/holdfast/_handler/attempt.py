@@ -392,6 +392,10 @@ class Attempt:
     def created_ms(self) -> int:
         return self._invocation.created_ms
 
+    @property
+    def running_steps(self) -> list[Step]:
+        return [] if self._steps is None else [step for step in self._steps.executing if step.has_begun]
+
     def supersede(self, session: object) -> None:
         if session is self._environment:
             return  # Within one session, the node ends an attempt itself.

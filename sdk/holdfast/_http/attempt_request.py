@@ -185,6 +185,10 @@ class AttemptRequest:
         if self._has_ended or self._attempt is None:
             return
         if not self._is_running:
+            steps = self._environment.steps
+            if (delay_ms := steps.isolation.reported_by_ms - steps.now_ms()) > 0:
+                steps.call_later(delay_ms, self._advance)
+                return
             self._is_running = True
             self._timer.cancel()
             self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, self._attempt)

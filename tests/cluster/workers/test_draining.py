@@ -106,3 +106,15 @@ async def test_a_dialled_endpoint_leaves_what_has_not_begun_to_its_successor(sit
         await asyncio.wait_for(stopping, 60)
         async with Endpoint([site.service(name, "new", at_most_once=True)]).running(address):
             await site.check(client, sent)
+
+
+async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog):
+    site.begun.clear()
+    site.release.clear()
+    service = site.service("hasty", "old")
+    async with worker(site.node, "hasty", service, shutdown_deadline=0), Client(site.node.address) as client:
+        sent = await client.send_by_name("hasty", "pay", "0")
+        await until(lambda: site.begun)
+    site.release.set()
+    (warning,) = [each for each in caplog.records if "shutdown_deadline" in each.getMessage()]
+    assert (warning.levelname, warning.args[:3]) == ("WARNING", ("work", "hasty/pay", sent.id))

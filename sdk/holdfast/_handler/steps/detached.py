@@ -50,6 +50,9 @@ class AttachedAttempt(Protocol):
         """When its invocation was accepted."""
         ...
 
+    @property
+    def running_steps(self) -> list[Step]: ...
+
     def supersede(self, session: object) -> None:
         """End the attempt and detach its steps, unless it came over ``session``, whose node now leads."""
         ...
@@ -96,6 +99,11 @@ class DetachedSteps:
     def invocations(self) -> int:
         """An upper bound of the number of invocations whose steps run in this process."""
         return len(self.owners) + len(self._entries)
+
+    def running_steps(self) -> list[Step]:
+        """Return the steps that run in this process, detached or not."""
+        detached = [step for entry in self._entries.values() for step in entry.steps if step.phase is RUNNING]
+        return detached + [step for owner in self.owners.values() for step in owner.running_steps]
 
     def has_steps(self, invocation_id: str, created_ms: int) -> bool:
         """Return whether the invocation's next attempt would find steps here. They may not be detached yet."""

@@ -117,6 +117,10 @@ class Isolation:
         """Whether turns wait for each other. They don't in a test's engine, whose clock stops while a step runs."""
         self.lone: Turn | None = None
         """The turn of a step that is no suspect, until something starts beside it; see `AttemptTurns.may_begin`."""
+        self.flush: Callable[[], None] = lambda: None
+        """Writes the pending frames of all sessions to their connections."""
+        self.reported_by_ms = 0
+        """An HTTP response can't be flushed, so no request starts its handler before this time; see `accompany`."""
         self._running: set[Turn] = set()
         self._waiting: list[tuple[tuple[int, ...], int, Turn]] = []  # a heap; it skips turns that no longer wait
         self._arrivals = count()
@@ -153,10 +157,12 @@ class Isolation:
             self._admit_next()
 
     def accompany(self) -> None:
-        """Report that `lone` is no longer alone."""
+        """Report that `lone` is no longer alone. The newcomer may end the process, so the report leaves first."""
         lone, self.lone = self.lone, None
         if lone is not None:
             lone.report(is_alone=False)
+            self.flush()
+            self.reported_by_ms = self.clock.now_ms() + UNCONFIRMED_MS
 
     def _admit_next(self) -> None:
         while self._waiting and not self._running:

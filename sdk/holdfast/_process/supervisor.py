@@ -39,6 +39,8 @@ MAY_RETIRE = b"r"
 READY_SECONDS_MAX = 5 * REPORT_SECONDS
 """A process that has been silent for longer takes no work, whatever it last reported."""
 RESTART_PAUSE_SECONDS = 0.5
+EXIT_SECONDS_MAX = 15.0
+"""How long a process may take beyond its shutdown deadline, to tell the nodes and to close its resources."""
 FAILED_STARTS_MAX = 5
 """The supervisor gives up when this many processes in a row have exited before their first report."""
 
@@ -58,13 +60,14 @@ class _Child:
 
 
 class Supervisor:
-    def __init__(self, count: int, health_file: HealthFile | None) -> None:
+    def __init__(self, count: int, shutdown_seconds: float, health_file: HealthFile | None) -> None:
         """Raises DefinitionError if the program can't be run again."""
         if sys.platform == "win32":
             raise DefinitionError("processes, memory_max and calls_max are not supported on Windows")
         if sys.argv[0] in ("", "-") or not sys.executable or sys.flags.interactive:
             raise DefinitionError("processes, memory_max and calls_max run the program again, so it must be in a file")
         self._count = count
+        self._shutdown_seconds = shutdown_seconds
         self._health_file = health_file
         self._children: dict[_Child, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
@@ -196,14 +199,21 @@ class Supervisor:
             logger.info("stopping: waiting for %d worker processes", len(self._children))
             self._stop(status=0)
             return
+        self._kill("a second signal has arrived")
+
+    def _kill(self, reason: str) -> None:
         self._status = 1
         for child in self._children:
+            logger.error("worker process %d is killed: %s", child.process.pid, reason)
             with contextlib.suppress(ProcessLookupError):  # It has just exited.
                 child.process.kill()
 
     def _stop(self, status: int) -> None:
         if self._status is None:
             self._status = status
+            asyncio.get_running_loop().call_later(
+                self._shutdown_seconds + EXIT_SECONDS_MAX, self._kill, "it has not exited after shutdown_deadline"
+            )
             for child in self._children:
                 with contextlib.suppress(OSError):  # It has just exited.
                     child.socket.write_eof()

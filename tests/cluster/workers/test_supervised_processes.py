@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -126,6 +127,20 @@ def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_pat
     start(HOLDFAST_PROCESSES="1")
     call(real, key, "crash", str(tmp_path))
     assert has_exited(int((tmp_path / "orphan").read_text()))
+
+
+@pytest.mark.slow(20)
+def test_a_hung_process_is_killed_after_the_shutdown_deadline(real, key, start):
+    supervisor = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1")
+    (hung,) = pids(real, key)
+    os.kill(hung, signal.SIGSTOP)
+    try:
+        os.kill(supervisor.pid, signal.SIGTERM)
+        eventually(lambda: not supervisor.is_alive(), "the supervisor has exited")
+        assert has_exited(hung)
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(hung, signal.SIGCONT)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import time
 
+from holdfast_partition_processor.endpoints.grpc.workers import DRAINING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import one_line
@@ -31,6 +32,8 @@ def describe_trouble(trouble: pb.Trouble) -> str:
             waiting = f"; {_counted(count)} for it" if count else ""
             if (version := version_at(trouble.address)) is not None:
                 where = f" at {', '.join(sorted(trouble.nodes))}" if trouble.nodes else ""
+                if trouble.reason.endswith(DRAINING):
+                    return f"version {version} has only workers that are shutting down{where}{_since(trouble)}{waiting}"
                 return f"version {version} has no worker{where}{_since(trouble)}{waiting}"
             return f"endpoint {trouble.address} does not answer{_since(trouble)}{waiting}: {_reason(trouble)}"
         case pb.Trouble.PAUSED:
@@ -60,6 +63,8 @@ def remedy(trouble: pb.Trouble) -> str:
     of_handler = f"--service {trouble.service} --handler {trouble.handler}"
     which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
+        case pb.Trouble.UNREACHABLE if trouble.reason.endswith(DRAINING):
+            return "start a worker of this version"
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
             return (
                 "start a worker of this or a new version, or return to another: `holdfast workers rollback VERSION`; "

@@ -9,7 +9,7 @@ import pytest
 from examples.demo.processes import PORTS_PER_NODE, free_ports, register
 from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service
 from tests.cluster.real_node import start_node
-from tests.cluster.workers.helpers import worker
+from tests.cluster.workers.helpers import soon, worker
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -118,3 +118,29 @@ async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog)
     site.release.set()
     (warning,) = [each for each in caplog.records if "shutdown_deadline" in each.getMessage()]
     assert (warning.levelname, warning.args[:3]) == ("WARNING", ("work", "hasty/pay", sent.id))
+
+
+async def test_status_says_when_all_workers_are_shutting_down(site):
+    site.begun.clear()
+    site.release.clear()
+    service = site.service("leaving", "old")
+    async with (
+        worker(site.node, "leaving", service, shutdown_deadline=120) as only,
+        Client(site.node.address) as client,
+    ):
+        await client.send_by_name("leaving", "pay", "0")
+        await until(lambda: site.begun)
+        stopping = asyncio.create_task(only.stop())
+        try:
+            await client.send_by_name("leaving", "pay", "1")
+
+            def lines() -> str:
+                status = site.node.cli("status").out.splitlines()
+                found = (n for n, line in enumerate(status) if "version leaving" in line)
+                return "".join("".join(status[n : n + 2]) for n in found)
+
+            shown = await soon(lines, "the status names the version")
+        finally:
+            site.release.set()
+            await stopping
+    assert ("shutting down" in shown, "start a worker" in shown, "--force" in shown) == (True, True, False), shown

@@ -572,6 +572,7 @@ class Node:
             await self.reconciler.close()
         if self.log is not None:
             self.log.retire()
+        self.sessions.begin_stop()
         grace = self.config.node.stop_grace_ms / 1000
         timer = asyncio.get_running_loop().call_later(grace, self.ingress.close)
         await asyncio.gather(

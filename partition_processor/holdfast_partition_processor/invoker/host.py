@@ -43,6 +43,9 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
 class Sessions(Protocol):
     """The operations of `EndpointSessions` that an invoker needs."""
 
+    is_stopping: bool
+    """Whether the node is shutting down, and so admits no more workers."""
+
     def open(self, address: str, user: StreamUser) -> None:
         """Request a stream to the app at ``address``. ``user`` is notified when it opens or fails."""
 

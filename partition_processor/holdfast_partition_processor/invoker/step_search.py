@@ -118,6 +118,8 @@ class StepSearches:
             return  # A step keeps that process from answering, and it may be one of this invocation.
         if search.unanswered and now < min(search.answers_due_at, search.ends_at):
             return
+        if are_more_expected and self._sessions.is_stopping and self._is_patient(search):
+            return  # The missing processes can no longer connect, so the next leader has to ask them.
         if now >= search.ends_at or not ((search.unanswered or are_more_expected) and self._is_patient(search)):
             self._end(search, partial(self._sessions.open, search.address))
 

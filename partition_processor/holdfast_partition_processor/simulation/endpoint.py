@@ -72,6 +72,8 @@ class Endpoint:
 class EndpointSessions:
     """Implements `invoker.host.Sessions`, for one process of one node."""
 
+    is_stopping = False
+
     def __init__(self, endpoint: Endpoint, process: Process) -> None:
         self._endpoint = endpoint
         self._process = process

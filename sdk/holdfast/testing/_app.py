@@ -57,6 +57,8 @@ class _Served:
 class EngineApp:
     """The in-process app. It implements `Sessions`, through which the node's invoker opens streams."""
 
+    is_stopping = False
+
     def __init__(
         self,
         clock: EngineClock,

@@ -73,6 +73,8 @@ class Process(Session):
 class Site(Bench):
     """Invokers that share their app's processes. New attempts go to the last process."""
 
+    is_stopping = False
+
     def __init__(self) -> None:
         self.processes, self.addresses = [Process()], []
         self.capacity = AppCapacity(self)

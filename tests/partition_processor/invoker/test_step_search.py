@@ -47,6 +47,7 @@ class Search:
 
     invocation = SimpleNamespace(id=bytes(24), created_ms=1)
     known_entries = 0
+    is_stopping = False
 
     def __init__(self, *processes: Process, are_more_expected=False, journal=RUN) -> None:
         self.processes, self.are_more_expected, self.journal = list(processes), are_more_expected, journal
@@ -106,6 +107,14 @@ async def test_a_process_that_never_connects_delays_the_attempt_only_for_a_limit
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 0.1)
     search = Search(are_more_expected=True)
     await until(lambda: search.went_to == ["any"])
+
+
+async def test_a_stopping_node_does_not_give_up_on_the_processes_that_it_no_longer_admits(monkeypatch):
+    monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 0.01)
+    search = Search(are_more_expected=True)
+    search.is_stopping = True
+    await asyncio.sleep(3 * step_search.POLL_SECONDS)
+    assert search.went_to == []
 
 
 async def test_the_attempt_is_not_delayed_if_there_is_no_choice_or_nobody_to_ask():

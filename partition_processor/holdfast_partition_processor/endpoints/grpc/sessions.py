@@ -346,6 +346,7 @@ class EndpointSessions:
         self._endpoints: dict[str, Endpoint] = {}
         self.worker_pools: dict[str, WorkerPool] = {}
         """The workers of each version, by the address of its deployment."""
+        self.is_stopping = False
         self._closed = False
 
     @property
@@ -369,6 +370,12 @@ class EndpointSessions:
     def connected(self, address: str) -> tuple[list[Session], bool]:
         """Return the sessions that are up, also of draining workers, and whether others are about to connect."""
         return self._endpoint(address).connected()
+
+    def begin_stop(self) -> None:
+        """Record that the node is shutting down, and admits no more workers."""
+        self.is_stopping = True
+        for pool in self.worker_pools.values():
+            pool.begin_stop()
 
     def processes_at(self, address: str) -> int:
         """Return the number of processes at ``address`` that have a session."""

@@ -27,6 +27,7 @@ from holdfast_proto.workers import HEARTBEAT_SECONDS, RECONNECT_SECONDS_MAX
 
 logger = logging.getLogger(__name__)
 
+DRAINING = "is shutting down, and only finishes its running steps"
 UNAVAILABLE = 503
 ARRIVAL_SECONDS = 0.75
 """How long attempts wait for a first worker before they fail. A worker opens its sessions just after it registers."""
@@ -190,6 +191,11 @@ class WorkerPool:
         staying = [each for each in self.sessions if each.mux.ready and each.mux.drain_stays]
         return [session.mux for session in (*self._accepting, *staying)], self._loop.time() < self._complete_at
 
+    def begin_stop(self) -> None:
+        """Workers that may still be reconnecting stay missing from now on."""
+        if self._loop.time() < self._complete_at:
+            self._complete_at = float("inf")
+
     def probe(self) -> None:
         """Mark the pool as unreachable and fail its waiting attempts, unless a worker arrives soon."""
         if not self._accepting and self._arrival is None:
@@ -305,6 +311,8 @@ class WorkerPool:
     def _fail_waiting(self) -> None:
         self._cancel_arrival()
         message = f"no worker of version {self.version} is connected to {self.node}"
+        if any(session.mux.peer_is_draining for session in self.sessions):
+            message = f"each worker of version {self.version} at {self.node} {DRAINING}"
         self.health.unreachable(message)
         waiting, self.waiting = self.waiting, deque()
         for user in waiting:

@@ -49,10 +49,11 @@ from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps, restore_failures
+from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps
 from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
+from holdfast._handler.steps.retry_rules import restore_failures
 from holdfast._handler.steps.step import QUEUED, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import ALLOWS_CHANGES

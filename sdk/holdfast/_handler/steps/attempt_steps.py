@@ -27,6 +27,7 @@ from holdfast._handler.steps.items import move_items
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
+from holdfast._handler.steps.retry_rules import is_final, may_retry, own_delay_ms
 from holdfast._handler.steps.sameness import is_same_step
 from holdfast._handler.steps.step import (
     AWAITING_PERMIT,
@@ -42,7 +43,7 @@ from holdfast._handler.steps.step import (
 )
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
-from holdfast.retry_policy import RetryPolicy, to_ms
+from holdfast.retry_policy import RetryPolicy
 from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -733,13 +734,11 @@ class AttemptSteps:
         failure = wire.terminal_cause(error)
         if failure is None:
             step.count_failure()
-            if not step.is_last_attempt and _is_final(step, error):
+            if not step.is_last_attempt and is_final(step, error):
                 failure = TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
         if failure is not None:
             self._propose_failure(step, failure, error)
-        elif (
-            step.is_last_attempt or self._owner.is_last_execution(step) or not _may_retry(step, self._elapsed_ms(step))
-        ):
+        elif step.is_last_attempt or self._owner.is_last_execution(step) or not may_retry(step, self._elapsed_ms(step)):
             message = f"step {step.name!r} failed {step.failures} times, the last time with {wire.format_error(error)}"
             self._give_up(step, TerminalError(message), error)
         else:
@@ -794,7 +793,7 @@ class AttemptSteps:
         if step.is_settled:  # A replay would not start it again either.
             self._drop(step)
             return
-        message = self._owner.describe_failure(error, step, self._own_delay_ms(step))
+        message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
         if step.phase is CANCELLED:
             return  # An observer of the failure has ended the attempt.
         step.back_off(self._executor.now_ms(), error=message.SerializeToString())
@@ -857,9 +856,9 @@ class AttemptSteps:
 
         The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
         if len(self.executing) == 1:
-            self._owner.fail(error, step, self._own_delay_ms(step))
+            self._owner.fail(error, step, own_delay_ms(step, self._elapsed_ms(step)))
             return
-        delay_ms = self._own_delay_ms(step)
+        delay_ms = own_delay_ms(step, self._elapsed_ms(step))
         if delay_ms is None:
             delay_ms = RetryPolicy().delay_ms(step.failures)
         if isinstance(error, RetryableError) and error.after_ms is not None:
@@ -868,48 +867,8 @@ class AttemptSteps:
         step.back_off(self._executor.now_ms(), self._executor.call_later(delay_ms, partial(self._restart, step)))
         self._release_permit(step)
 
-    def _own_delay_ms(self, step: Step) -> int | None:
-        """Return the back-off by the step's own policy, which ends no later than ``max_duration``, or the delay that
-        its failure asks for if that is longer. Return None to leave the back-off to the handler's policy."""
-        if step.retry is None and step.requested_ms is None:
-            return None
-        policy = step.retry or RetryPolicy()
-        delay_ms = policy.delay_ms(step.failures)
-        if policy.max_duration is not None:
-            delay_ms = min(delay_ms, to_ms(policy.max_duration) - self._elapsed_ms(step))
-        return max(delay_ms, step.requested_ms or 0)
-
     def _elapsed_ms(self, step: Step) -> int:
         return step.total_elapsed_ms(self._executor.now_ms())
-
-
-def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
-    """Replace the invocation's failure count, which steps start with, by the counts that were recorded for each step.
-
-    The entry for step 0 has the number of crashes, which count for every other step that is run again."""
-    by_step = {report.step: report for report in recorded}
-    crashes = by_step[0].failures if 0 in by_step else 0
-    for step in steps:
-        report = by_step.get(step.completion_id)
-        if report is not None:
-            step.restore_failures(report.failures, report.elapsed_ms)
-        elif step.again:
-            step.restore_failures(crashes, step.elapsed_ms if crashes else 0)
-
-
-def _is_final(step: Step, error: BaseException) -> bool:
-    """Return whether the error is a declared exception that is not retried. Raises UsageError.
-
-    By default it is retried only by a policy with limits, because under any other it would never reach the handler."""
-    if step.policy.raises is None or error not in step.policy.raises:
-        return False
-    is_retried = isinstance(error, RetryableError) or (step.retry is not None and step.retry.ends)
-    return not step.policy.raises.should_retry(error, default=is_retried)
-
-
-def _may_retry(step: Step, elapsed_ms: int) -> bool:
-    """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
-    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
 
 
 def _is_adoptable(step: Step) -> bool:

@@ -1,0 +1,51 @@
+"""Applies a step's own retry policy: which failures count, whether it runs again, and after what delay."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from holdfast._handler.steps.step import Step
+from holdfast.errors import RetryableError
+from holdfast.retry_policy import RetryPolicy, to_ms
+from holdfast_proto import endpoint_pb2 as ep
+
+
+def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
+    """Replace the invocation's failure count, which steps start with, by the counts that were recorded for each step.
+
+    The entry for step 0 has the number of crashes, which count for every other step that is run again."""
+    by_step = {report.step: report for report in recorded}
+    crashes = by_step[0].failures if 0 in by_step else 0
+    for step in steps:
+        report = by_step.get(step.completion_id)
+        if report is not None:
+            step.restore_failures(report.failures, report.elapsed_ms)
+        elif step.again:
+            step.restore_failures(crashes, step.elapsed_ms if crashes else 0)
+
+
+def is_final(step: Step, error: BaseException) -> bool:
+    """Return whether the error is a declared exception that is not retried. Raises UsageError.
+
+    By default it is retried only by a policy with limits, because under any other it would never reach the handler."""
+    if step.policy.raises is None or error not in step.policy.raises:
+        return False
+    is_retried = isinstance(error, RetryableError) or (step.retry is not None and step.retry.ends)
+    return not step.policy.raises.should_retry(error, default=is_retried)
+
+
+def may_retry(step: Step, elapsed_ms: int) -> bool:
+    """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
+    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
+
+
+def own_delay_ms(step: Step, elapsed_ms: int) -> int | None:
+    """Return the back-off by the step's own policy, which ends no later than ``max_duration``, or the delay that
+    its failure asks for if that is longer. Return None to leave the back-off to the handler's policy."""
+    if step.retry is None and step.requested_ms is None:
+        return None
+    policy = step.retry or RetryPolicy()
+    delay_ms = policy.delay_ms(step.failures)
+    if policy.max_duration is not None:
+        delay_ms = min(delay_ms, to_ms(policy.max_duration) - elapsed_ms)
+    return max(delay_ms, step.requested_ms or 0)

@@ -99,7 +99,7 @@ def _member_hints(kind: Any) -> list[Any]:
     if not (field_names(kind) or issubclass(kind, dict | tuple)):  # TypedDict and NamedTuple have fields too.
         return []
     try:
-        return list(get_type_hints(kind, include_extras=True).values())
+        return list(get_type_hints(cast("Any", kind), include_extras=True).values())
     except (NameError, TypeError):  # The serde reports a hint that it needs and can't resolve.
         return []
 

@@ -13,7 +13,7 @@ import time
 import traceback
 from difflib import get_close_matches
 from types import CodeType, TracebackType
-from typing import cast
+from typing import Any, cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
 from holdfast._handler.journal.rules import TASK_RULES
@@ -81,7 +81,8 @@ def final_cause(error: BaseException, rules: int) -> TerminalError | None:
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         terminal = cause_of_group([final_cause(member, rules) for member in group.exceptions])
-    return terminal or next((terminal_cause(each) for each in causes_of(error) if isinstance(each, Cancelled)), None)
+    causes = causes_of(cast("Any", error))
+    return terminal or next((terminal_cause(each) for each in causes if isinstance(each, Cancelled)), None)
 
 
 def causes_of(error: BaseException) -> list[BaseException]:

@@ -63,4 +63,5 @@ class AnyioScopes:
 
     def close(self) -> None:
         """Break the reference cycle with the loop."""
-        vars(self._loop).pop("call_soon", None)
+        attributes: dict[str, Any] = self._loop.__dict__
+        attributes.pop("call_soon", None)

@@ -11,12 +11,12 @@ handler has read something that can differ.
 from __future__ import annotations
 
 from asyncio import isfuture
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from dataclasses import is_dataclass
 from dis import get_instructions
 from functools import partial
 from types import CellType, CodeType, FunctionType, MethodType
-from typing import Any
+from typing import Any, cast
 
 from holdfast._handler.steps.step import Step
 
@@ -58,7 +58,8 @@ def _parts(old: Any, new: Any, may_differ: bool) -> list[tuple[Any, Any]] | None
     if isinstance(old, partial):
         return [(old.func, new.func), (old.args, new.args), *_by_key(old.keywords, new.keywords)]
     if isinstance(old, tuple) or (may_differ and isinstance(old, list)):
-        return list(zip(old, new, strict=True)) if len(old) == len(new) else None
+        members = cast("Sequence[Any]", old)
+        return list(zip(members, new, strict=True)) if len(members) == len(new) else None
     if isinstance(old, type) and "<locals>" in old.__qualname__:
         return [] if old.__qualname__ == new.__qualname__ else None
     if isinstance(old, _IMMUTABLE):
@@ -84,7 +85,7 @@ def _is_value(value: Any) -> bool:
     return isinstance(value, Hashable) and not _is_inherited(value, "__hash__")
 
 
-def _is_inherited(value: Any, method: str) -> bool:
+def _is_inherited(value: object, method: str) -> bool:
     """Return whether the value has that method from `object`."""
     return getattr(type(value), method) is getattr(object, method)
 

@@ -13,6 +13,8 @@ import anyio
 import pytest
 
 from holdfast import Cancelled, Context, DefinitionError, Service, TerminalError, saga
+from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import FUTURE_RULES
 from holdfast.testing import Engine, HandlerFailed
 
 shop = Service("shop")
@@ -529,3 +531,50 @@ async def test_a_saga_runs_on_the_stand_in_context_of_a_unit_test() -> None:
     with pytest.raises(TerminalError, match="sold out"):
         await in_saga(sold_out)(ctx)
     ctx.run.assert_awaited_once_with(note, "refunded")
+
+
+async def test_a_saga_awaits_a_shielded_call_without_cancelling_it(engine: Engine) -> None:
+    async def body(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(note, "undone")
+            await asyncio.wait([asyncio.shield(ctx.call(ship))], timeout=5)
+            raise TerminalError("late")
+
+    assert await outcome(engine, body) == "500 late"
+    assert world == ["shipped", "undone"]
+
+
+async def test_a_saga_awaits_a_step_that_the_cleanup_of_an_inner_one_began(engine: Engine) -> None:
+    async def slow() -> None:
+        await asyncio.sleep(0.1)
+        note("slow")
+
+    async def task(ctx: Context) -> None:
+        try:
+            await ctx.sleep(100)
+        finally:
+            await asyncio.wait([ctx.run(slow), ctx.run(note, "quick")], return_when=asyncio.FIRST_COMPLETED)
+
+    async def body(ctx: Context) -> None:
+        async with saga(ctx) as steps, saga(ctx):
+            steps.undo(note, "undone")
+            await asyncio.wait([asyncio.create_task(task(ctx))], timeout=5)
+            raise TerminalError("late")
+
+    assert await outcome(engine, body) == "500 late"
+    assert world[-1] == "undone"
+    assert "slow" in world
+
+
+async def test_a_saga_of_the_previous_release_cancels_no_call(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its journal has no such command, so a replay must not issue one."""
+    monkeypatch.setattr(journal, "CURRENT_RULES", FUTURE_RULES)
+    monkeypatch.setattr(journal, "RULES_FIELD", b"")
+
+    async def body(ctx: Context) -> None:
+        async with saga(ctx) as steps, asyncio.timeout(5):
+            steps.undo(note, "undone")
+            await ctx.call(ship)
+
+    await outcome(engine, body)
+    assert world == ["undone", "shipped"]

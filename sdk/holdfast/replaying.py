@@ -324,8 +324,8 @@ class _TracedJournal(Journal):
             self._delivered_signals[notification.signal_id] = notification
         return notification
 
-    def awakeable(self, waiter: Waiter) -> int:
-        index = super().awakeable(waiter)
+    def awakeable(self, waiter: Waiter, index: int | None = None) -> int:
+        index = super().awakeable(waiter, index)
         found = self._delivered_signals.get(index)
         self.lines.append(Line("awakeable", caller(), "" if found is None else _text(found)))
         return index

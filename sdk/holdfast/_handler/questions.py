@@ -66,7 +66,9 @@ class Questions:
         self._clock = clock
         self._open: list[int] = []
 
-    def ask(self, message: str, serde: Serde[Any], timeout_ms: int | None, emitter: Emitter) -> DurableFuture[Any]:
+    def ask(
+        self, message: str, serde: Serde[Any], timeout_ms: int | None, emitter: Emitter, drawn_index: int | None
+    ) -> DurableFuture[Any]:
         """Open a question and return the future of its answer. Raises UsageError, TerminalError."""
         if not isinstance(message, str) or not message:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise UsageError(f"a question must be a string that is not empty, got {message!r}, in {caller()}")
@@ -83,7 +85,7 @@ class Questions:
 
         future = self._future(wire.sent_decoder(serde, "the answer"), lambda: self._close(index))
         future.decode_failure = lambda failure: unanswered(failure.message, DECLINED)
-        index = self._journal.awakeable(future)
+        index = self._journal.awakeable(future, drawn_index)
         future.awakeable_id = encode_awakeable_id(self._invocation_id, index)
         expires_at_ms = None
         if timeout_ms is not None:

@@ -11,6 +11,8 @@ import pytest
 
 from holdfast import Context, ObjectContext, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
 from holdfast.testing import Engine
+from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
 
 payments, wallets = Service("payments"), VirtualObject("wallets")
 orders = Workflow("orders", workflow_completion_retention=60, journal_retention=60)
@@ -49,6 +51,8 @@ async def debit(ctx: ObjectContext, purpose: str) -> None:
 async def pay_item(ctx: Context, item: str, parts: tuple[str, ...] = ()) -> None:
     await ctx.sleep(delays[item])
     await ctx.run(give, f"uuid in the task of {item}", str(ctx.uuid()))
+    await ctx.run(give, f"awakeable in the task of {item}", ctx.awakeable(str).id)
+    await ctx.run(give, f"question in the task of {item}", ctx.ask("Ship it?", bool).id)
     await ctx.call(charge, item)
     ctx.send(charge, f"receipt of {item}")
     await asyncio.gather(*(pay_item(ctx, item + part) for part in parts))
@@ -131,7 +135,7 @@ def drawing(idle_tasks: int, drawn: list[str]) -> Service:
     @service.handler
     async def draw(ctx: Context) -> list[str]:
         async def one() -> str:
-            value = str(ctx.uuid())
+            value = f"{ctx.awakeable(str).id} {ctx.uuid()}"
             await ctx.run(lambda: drawn.append(value), name="note")
             await ctx.call(nothing)
             return value
@@ -168,6 +172,48 @@ async def test_tasks_that_drew_under_an_earlier_release_keep_their_values(monkey
         await engine.advance(11)
         assert await handle.result() == drawn
     assert len(set(drawn)) == 3
+
+
+async def test_each_task_gets_its_own_answer_even_if_their_indexes_collide(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast._handler.task_random.AWAKEABLE_INDEXES", range(2**32 - 8, 2**32))
+    desk = Service("desk")
+
+    @desk.handler
+    async def collect(ctx: Context) -> list[str]:
+        async def one(name: str) -> str:
+            answer = ctx.awakeable(str)
+            await ctx.run(give, name, answer.id)
+            return await answer
+
+        return await asyncio.gather(*map(one, "abcdefgh"))
+
+    given.clear()
+    async with Engine([desk]) as engine:
+        handle = await engine.send(collect)
+        await engine.settle()
+        for name, awakeable in given.items():
+            await engine.resolve_awakeable(awakeable, name)
+        assert await handle.result() == list("abcdefgh")
+
+
+async def test_an_invocation_of_an_earlier_release_keeps_counting_awakeables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast._handler.journal.journal.RULES_FIELD", b"")
+    desk = Service("desk")
+
+    @desk.handler
+    async def wait(ctx: Context) -> str:
+        async def one() -> str:
+            return await ctx.awakeable(str)
+
+        await ctx.sleep(3_600)
+        return await asyncio.create_task(one())
+
+    async with Engine([desk]) as engine:
+        handle = await engine.send(wait)
+        await engine.advance("2h")
+        first = encode_awakeable_id(decode_invocation_id(handle.id), SIGNAL_FIRST_AWAKEABLE)
+        await engine.resolve_awakeable(first, "from an operator")
+        assert await handle.result() == "from an operator"
 
 
 async def test_a_failure_handler_gets_the_same_references_after_a_restore() -> None:

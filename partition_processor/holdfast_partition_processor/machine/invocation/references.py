@@ -48,7 +48,7 @@ FLOOR_PAUSE_DAYS = 7
 AWAKEABLES_PER_RUN = 1 << 20
 AWAKEABLE_RANGES = 1 << 11
 """Each run numbers its awakeables in a range of its own, so that a late answer to an earlier run completes nothing.
-Together the ranges take the lower half of the 32-bit indexes, which leaves room for a run that outgrows its range."""
+Together the ranges take the lower half of the 32-bit indexes. The SDK's concurrent tasks draw from the upper half."""
 
 _DAY_MS = 86_400_000
 _DAY_MAX, _RUNS_MAX = 0xFFFF, 0xFFFF_FFFF

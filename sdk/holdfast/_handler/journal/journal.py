@@ -351,11 +351,12 @@ class Journal:
         waiter = self._waiting.get(completion_id)
         return waiter is None or waiter.awaited or self.cancel_requested
 
-    def awakeable(self, waiter: Waiter) -> int:
-        """Register a new awakeable, and return the index of the signal that completes it."""
+    def awakeable(self, waiter: Waiter, index: int | None = None) -> int:
+        """Register a new awakeable, and return the index of the signal that completes it: by default the next one."""
         self.check()
-        index = self._awakeables
-        self._awakeables = index + 1
+        if index is None:
+            index = self._awakeables
+            self._awakeables = index + 1
         self._create_signals().wait_for_awakeable(index, waiter)
         return index
 

@@ -114,6 +114,9 @@ class DurableTask(asyncio.Task[T]):
     """Identifies the task by its creator's path and its position among that task's children; 0 for the main task.
     Unlike `number`, it does not depend on the order in which tasks proceed. See ``task`` in `pb.CallCommandMessage`."""
     children = 0
+    seed: str | None = None
+    """Set by `TaskGenerators` at the task's first draw; empty if the task shares the values of the main task."""
+    awakeable_draws = 0
     random: Random | None = None
     """The task's generator for ``ctx.random``, from its first use on."""
     serial = 0

@@ -24,7 +24,7 @@ from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
-from holdfast_cluster.admin.cluster.findings import trouble_findings, unresponsive_findings
+from holdfast_cluster.admin.cluster.findings import backup_findings, trouble_findings, unresponsive_findings
 from holdfast_cluster.admin.cluster.membership import (
     TROUBLES_OF_NODE,
     ClusterAdmin,
@@ -457,7 +457,10 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
 
     @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, caller: Caller) -> pb.ClusterStatus:
-        status, problems = await asyncio.gather(self.cluster.status(), self._troubles())
+        status, problems, backup = await asyncio.gather(
+            self.cluster.status(), self._troubles(), self._node.backup_admin.status()
+        )
+        status.findings.extend(backup_findings(backup))
         if not caller.payloads:
             redact(problems)
         status.findings.extend([*trouble_findings(problems.troubles), *self._unresponsive(problems)])

@@ -30,7 +30,7 @@ from holdfast_cluster.backup.archive import (
     SnapshotId,
 )
 from holdfast_cluster.backup.object_store import BackupError, BadObject
-from holdfast_cluster.backup.retention import delete_expired
+from holdfast_cluster.backup.retention import delete_expired, expired
 from holdfast_cluster.backup.snapshot_sources import SnapshotSource
 from holdfast_cluster.backup.threads import StoreThreads
 from holdfast_cluster.config.config import BackupConfig
@@ -335,7 +335,9 @@ class Archiver:
             await self._take_snapshot(group)
             self._retention_due = now
         elif group is not None and now >= self._retention_due:
-            if not await shared.threads.run(delete_expired, group, shared.clock_ms() - shared.config.retention_ms):
+            horizon_ms = shared.clock_ms() - shared.config.retention_ms
+            self.snapshots = self.snapshots[expired(self.snapshots, horizon_ms) :]  # A failed request may delete too.
+            if not await shared.threads.run(delete_expired, group, horizon_ms):
                 remaining = await shared.threads.run(group.snapshots)
                 # The newest snapshot never expires. If it is gone, `_check_snapshot` must find that out.
                 self.snapshots = [id for id in self.snapshots[:-1] if id in remaining] + self.snapshots[-1:]

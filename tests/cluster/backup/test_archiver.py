@@ -3,11 +3,13 @@
 import asyncio
 import itertools
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast_cluster.backup.archive import Chunk, SnapshotId
 from holdfast_cluster.backup.archiver import Archiver, Shared
+from holdfast_cluster.backup.object_store import StoreUnavailable
 from holdfast_cluster.backup.snapshot_sources import Uploaded
 from holdfast_cluster.config.config import BackupConfig
 from holdfast_log.types import Entry, EntryKind, NotLeader
@@ -192,3 +194,23 @@ async def test_snapshots_follow_their_interval_and_expired_ones_are_no_longer_of
             await until(lambda: archiver.snapshots[-1].applied_index == leader.delivered)
         await until(lambda: len(archiver.snapshots) == 3)
         assert (leader.snapshots(), archiver.restorable_from_ms) == ([3, 4, 5], leader.group.snapshots()[0].time_ms)
+
+
+async def test_a_snapshot_is_no_longer_offered_when_its_deletion_begins(leader, monkeypatch):
+    delete = leader.archive.store.delete
+
+    def delete_without_an_answer(keys):
+        delete(keys)
+        monkeypatch.setattr(leader.archive.store, "delete", Mock(side_effect=StoreUnavailable("timed out")))
+        raise StoreUnavailable("timed out")
+
+    monkeypatch.setattr(leader.archive.store, "delete", delete_without_an_answer)
+    async with leader.archiving() as archiver:
+        await leader.flush()
+        for _ in range(3):
+            leader.delivered += 1
+            leader.now_ms += 2 * HOUR_MS
+            await leader.flush()
+            await until(lambda: archiver.snapshots[-1].applied_index == leader.delivered)
+        await until(lambda: archiver.problem)
+        assert archiver.restorable_from_ms == leader.group.snapshots()[0].time_ms

@@ -5,10 +5,12 @@ import json
 import re
 import shutil
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
+from holdfast_cluster.admin.cluster.backup import BACKUP_OF_NODE
 from holdfast_cluster.backup import read_back, recorder, snapshot_sources
 from holdfast_cluster.backup.archive import open_store
 from holdfast_cluster.backup.log_reader import format_time
@@ -17,6 +19,7 @@ from holdfast_cluster.backup.record import RECORDS_KEPT
 from holdfast_cluster.cli.cluster import backup as backup_commands
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node, clock_ms
+from holdfast_proto import admin_pb2 as pb
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.waiting import until
 
@@ -96,7 +99,29 @@ async def test_the_status_does_not_pass_the_record_while_uploads_succeed(site, m
         asked_ms, response = clock_ms(), await node.backup_admin.flush()
         assert (response.complete, response.status.restorable_until_ms) == (False, stated_ms)
         assert min(response.status.lag_ms, 1_000 * metric(node, "lag_seconds")) >= asked_ms - stated_ms
+        shown = await site.run("backup", "status", *address(node))
+        assert (shown.exit_code, re.search(r"restorable +(\w+)", shown.stdout)[1]) == (1, "unknown")
+        shown = await site.run("cluster", "status", *address(node))
+        assert (shown.exit_code, "the backup is failing" in shown.stdout) == (1, True)
+
+
+async def test_the_status_leaves_out_the_times_of_the_record_whose_snapshots_have_expired(site, monkeypatch):
+    async with site.node() as node:
+        await flush(node)
+        assert (await site.run("cluster", "status", *address(node))).exit_code == 0
+        report = pb.BackupStatus.FromString(await node.backup_admin.between_nodes[BACKUP_OF_NODE](b""))
+
+        async def status_if_oldest_snapshot_is_of(time_ms):
+            report.groups[0].oldest_snapshot_ms = time_ms
+            answer = AsyncMock(return_value=report.SerializeToString())
+            monkeypatch.setitem(node.backup_admin.between_nodes, BACKUP_OF_NODE, answer)
+            return await node.backup_admin.status()
+
+        until_ms = report.restorable_until_ms = report.restorable_until_ms + 1_000
+        assert not (await status_if_oldest_snapshot_is_of(until_ms + 1)).restorable_from_ms
         assert (await site.run("backup", "status", *address(node))).exit_code == 1
+        del report.groups[1]  # It has no leader.
+        assert (await status_if_oldest_snapshot_is_of(until_ms)).restorable_from_ms == until_ms
 
 
 async def test_a_restore_notices_the_loss_of_the_last_chunk_and_says_what_it_lacks(site):

@@ -118,15 +118,15 @@ class BackupAdmin:
             enabled=True,
             url=max((report.url for report in reports), key=len),
             groups=groups,
-            restorable_from_ms=newest.restorable_from_ms,
             restorable_until_ms=newest.restorable_until_ms,
             lag_ms=max(newest.lag_ms, *(group.lag_ms for group in groups)),
             verified_ms=max(report.verified_ms for report in reports),
         )
-        if newest.restorable_from_ms and all(group.oldest_snapshot_ms for group in groups):
-            status.oldest_snapshot_ms = max(group.oldest_snapshot_ms for group in groups)
-            # The retention may have deleted snapshots since the record was written.
-            status.restorable_from_ms = max(status.restorable_from_ms, status.oldest_snapshot_ms)
+        # The retention may have deleted snapshots since the record was written.
+        oldest_ms = max(group.oldest_snapshot_ms for group in groups)
+        if newest.restorable_from_ms and oldest_ms <= max(newest.restorable_from_ms, newest.restorable_until_ms):
+            status.restorable_from_ms = max(newest.restorable_from_ms, oldest_ms)
+            status.oldest_snapshot_ms = oldest_ms if all(group.oldest_snapshot_ms for group in groups) else 0
         problems = [
             misconfiguration({node: report.url for node, report in by_node.items()}),
             *(f"{group.name}: {group.problem}" for group in groups if group.problem),

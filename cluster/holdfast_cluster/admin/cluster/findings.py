@@ -57,6 +57,11 @@ def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
         )
 
 
+def backup_findings(backup: pb.BackupStatus) -> Iterator[pb.Finding]:
+    if backup.problem:
+        yield pb.Finding(severity=ERROR, message=f"the backup is failing: {backup.problem}; see `holdfast backup status`")
+
+
 def unresponsive_findings(silent: Iterable[str], alive: Container[str]) -> Iterator[pb.Finding]:
     """Report the nodes that count as alive but did not send their problems; `findings` covers the dead ones."""
     if names := _names(name for name in silent if name in alive):

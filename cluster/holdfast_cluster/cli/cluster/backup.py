@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 POLL_SECONDS = 0.2
-NOT_YET = "nothing is known to be restorable yet: the archive has no record"
+NOT_YET = "nothing is known to be restorable yet: the archive has no record of its snapshots"
 NO_BACKUP = "this cluster has no backup: set backup.url on every node"
 
 
@@ -57,7 +57,7 @@ def status(address: str, as_json: bool) -> None:
         _print_status(found)
     if found.problem:
         raise CommandFailed(f"the backup is failing: {found.problem}")
-    if not found.restorable_until_ms:
+    if not found.restorable_from_ms:
         raise CommandFailed(f"{NOT_YET}; `holdfast backup now` waits for one")
 
 
@@ -218,14 +218,18 @@ def _status(address: str) -> admin_pb2.BackupStatus:
 
 
 def _print_status(found: admin_pb2.BackupStatus) -> None:
-    restorable = "nothing yet"
-    if found.restorable_from_ms:
+    restorable, earlier, recorded = "nothing yet", "", ""
+    if found.problem:  # The problem may be the loss of an object that the record names.
+        restorable = "unknown while the backup is failing; `holdfast restore --dry-run` tries a time"
+        recorded = _time(found.restorable_until_ms) if found.restorable_until_ms else "none"
+    elif found.restorable_from_ms:
         restorable = f"from {_time(found.restorable_from_ms + 999)} to {_time(found.restorable_until_ms)}"
-    earlier = ""
-    if found.oldest_snapshot_ms and found.oldest_snapshot_ms != found.restorable_from_ms:
-        earlier = f"from {_time(found.oldest_snapshot_ms + 999)}, except in gaps"
+        if (found.restorable_from_ms + 999) // 1_000 > found.restorable_until_ms // 1_000:
+            restorable = "the latest state"
+        if found.oldest_snapshot_ms and found.oldest_snapshot_ms != found.restorable_from_ms:
+            earlier = f"from {_time(found.oldest_snapshot_ms + 999)}, except in gaps"
     verified = _time(found.verified_ms) if found.verified_ms else "never; run `holdfast backup verify`"
-    fields = [("archive", found.url), ("restorable", restorable), ("earlier", earlier)]
+    fields = [("archive", found.url), ("restorable", restorable), ("earlier", earlier), ("last record", recorded)]
     print_fields([*fields, ("lag", format_span(found.lag_ms)), ("verified", verified)])
     rows = [
         [
@@ -239,7 +243,7 @@ def _print_status(found: admin_pb2.BackupStatus) -> None:
         ]
         for group in found.groups
     ]
-    columns = ["group", "leader", "uploaded up to>", "restorable up to>", "upload lag>", "newest snapshot", "problem"]
+    columns = ["group", "leader", "uploaded up to>", "recorded up to>", "upload lag>", "newest snapshot", "problem"]
     print_table(columns, rows, empty="no groups")
 
 

@@ -29,7 +29,8 @@ def status(address: str, as_json: bool) -> None:
     be applied again after a restart. Below that are the queues of work that waits for capacity, and what needs
     attention in the whole cluster: silent nodes, partitions without a leader, invocations that are paused or keep
     failing, endpoints that don't respond, failing schedules, and sources
-    that make no progress. Exit code 4 when the node does not respond.
+    that make no progress. Exit code 4 when the node does not respond, and otherwise 0 whatever it shows; in a script,
+    use `holdfast cluster status`.
 
     With a token that is limited to services, it shows only what needs attention in those.
 

@@ -41,7 +41,7 @@ const reasonOf = text => text && h("code", { title: text }, text);
 /** Renders a list item for each problem. `load` is called after an action. */
 export function problems({ troubles, cluster, stoppedLimits, backup, vacant }, load) {
 	const isPause = one => one.kind === "cluster_paused";
-	const findings = (cluster?.findings ?? []).filter(finding => finding.severity !== "note");
+	const findings = (cluster?.findings ?? []).filter(({ severity, message }) => severity !== "note" && !message.startsWith("the backup is failing")); // It has its own item.
 	const unreported = (vacant ?? []).filter(({ deployment }) => !troubles.some(one => one.kind === "unreachable" && one.deployment_id === deployment.id));
 	return [
 		...troubles.filter(isPause).map(clusterPause),

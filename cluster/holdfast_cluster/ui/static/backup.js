@@ -24,8 +24,9 @@ export default function backup({ load }) {
 						: warning("Nothing can be restored yet: the first snapshots are being uploaded and read back."),
 				facts([
 					["Archive", h("code", url)],
-					from > 0 && ["Restorable", `from ${moment(from + 999)} to ${moment(until)}`],
-					oldest > 0 && oldest < from && ["With gaps", `from ${moment(oldest + 999)}`],
+					problem ? ["Restorable", "unknown while the backup is failing"] : from > 0 && ["Restorable", `from ${moment(from + 999)} to ${moment(until)}`],
+					problem !== "" && until > 0 && ["Last record", moment(until)],
+					!problem && oldest > 0 && oldest < from && ["With gaps", `from ${moment(oldest + 999)}`],
 					["Lag", duration(lag_ms)],
 					["Last verified", verified > 0 ? moment(verified) : quiet("never")],
 					["To prove that a restore works", copy("holdfast backup verify")]

@@ -184,25 +184,34 @@ class TailRequest(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     FROM_OFFSET_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     log: _builtins.int
     from_offset: _builtins.int
     """absent: only records appended from now on"""
     max_bytes: _builtins.int
     """of one message; as in ReadRequest"""
+    history: _builtins.str
+    """That of the last ReadResponse of an earlier Tail, or "". If it is present, the first message may have no records."""
     def __init__(
         self,
         *,
         log: _builtins.int = ...,
         from_offset: _builtins.int | None = ...,
         max_bytes: _builtins.int = ...,
+        history: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "_history", b"_history", "from_offset", b"from_offset", "history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset", "log", b"log", "max_bytes", b"max_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "_history", b"_history", "from_offset", b"from_offset", "history", b"history", "log", b"log", "max_bytes", b"max_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__from_offset: _TypeAlias = _typing.Literal["from_offset"]  # noqa: Y015
     _WhichOneofArgType__from_offset: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset"]  # noqa: Y015
+    _WhichOneofReturnType__history: _TypeAlias = _typing.Literal["history"]  # noqa: Y015
+    _WhichOneofArgType__history: _TypeAlias = _typing.Literal["_history", b"_history"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__from_offset) -> _WhichOneofReturnType__from_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__history) -> _WhichOneofReturnType__history | None: ...
 
 Global___TailRequest: _TypeAlias = TailRequest  # noqa: Y015
 
@@ -213,10 +222,13 @@ class ReadResponse(_message.Message):
     FIRST_OFFSET_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     TAIL_OFFSET_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     first_offset: _builtins.int
     """of the first record, or of the next one to come when there is none"""
     tail_offset: _builtins.int
     """as far as this replica knows"""
+    history: _builtins.str
+    """Tail: changes when the cluster is restored or recovered, which uses offsets again"""
     @_builtins.property
     def records(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -225,10 +237,11 @@ class ReadResponse(_message.Message):
         first_offset: _builtins.int = ...,
         records: _abc.Iterable[_builtins.bytes] | None = ...,
         tail_offset: _builtins.int = ...,
+        history: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_offset", b"first_offset", "records", b"records", "tail_offset", b"tail_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_offset", b"first_offset", "history", b"history", "records", b"records", "tail_offset", b"tail_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -67,4 +67,5 @@ class ProducerConflict(LogError):
 
 class LogRestored(ProducerConflict):
     """The cluster was restored or recovered, and may have lost records that it had acknowledged to this client. The
-    client appends no more, so that no record follows a hole."""
+    client appends no more, so that no record follows a hole. A tail raises it too, because the offsets of lost records
+    are used again."""

@@ -96,6 +96,7 @@ class Archiver:
         self._changed = asyncio.Event()
         self._retention_due = self._check_due = self._repair_due = 0.0
         self._doubts_end = False  # Whether to read the archive's end again before the next upload.
+        self._bad_chunk = 0  # The first index of a chunk to upload again if it is lost, or 0.
         self._doubted_snapshot: SnapshotId | None = None  # A snapshot is due while this one is the newest.
         self._tasks = [
             asyncio.create_task(self._repeat("uploading the log", self._upload_log, RETRY_SECONDS_MAX)),
@@ -147,12 +148,12 @@ class Archiver:
             raise error
         return self._replica.delivered
 
-    def repair(self, snapshot_ms: int) -> None:
+    def repair(self, snapshot_ms: int, bad_chunk: int = 0) -> None:
         """React to a failure to read back the snapshot of that time, or the log after it.
 
-        Lost last chunks are uploaded again. For any other object, only a new snapshot helps."""
+        Lost chunks are uploaded again if the log still has their entries. Otherwise only a new snapshot helps."""
         now = asyncio.get_running_loop().time()
-        self._doubts_end = True
+        self._doubts_end, self._bad_chunk = True, bad_chunk
         self._upload_now.set()
         if self.snapshots and self.snapshots[-1].time_ms == snapshot_ms and now >= self._repair_due:
             self._doubted_snapshot, self._repair_due = self.snapshots[-1], now + REPAIR_SECONDS
@@ -310,6 +311,32 @@ class Archiver:
             times.popleft()
         self._notify()
 
+    async def _fill_hole(self, group: GroupArchive, first: int) -> bool:
+        """Upload the entries from ``first`` to the next stored chunk again, and return whether the log had them all.
+
+        A public log depends on this, since its snapshots replace no entries. The commit times are lost with the chunks.
+        The entries get the earliest possible one, so that no restore lacks a record that was acknowledged in time.
+        """
+        run, is_complete = self._shared.threads.run, True
+        end = await run(lambda: next((start for start, _ in group.chunks(first)), first))
+        if end == first:  # The chunk exists, or the hole is at the end, where `_upload_log` continues.
+            return False
+        time_ms = await run(_commit_time_before, group, first)
+        while first < end:
+            async with self._shared.uploads:
+                if (trimmed := min(self._replica.first_index, end) - 1) >= first:
+                    chunk, is_complete = Chunk(first, trimmed, gapless_after=trimmed), False
+                else:
+                    entries = await self._read(first, end - 1)
+                    last = entries[-1].index
+                    chunk = Chunk(first, last, self._gapless_after, list(map(_archived, entries)), [(last, time_ms)])
+                if (size := await run(group.add_chunk, chunk)) is None:
+                    return False
+            self._shared.uploaded_bytes += size
+            first = chunk.last + 1
+        logger.warning("backup of %s: filled the place of lost objects before entry %d", self._replica.name, end)
+        return is_complete
+
     async def _read(self, first: int, last: int) -> Sequence[Entry]:
         """Read entries from the WAL: at least the first, and as many as fit a chunk."""
         read: asyncio.Future[Sequence[Entry]] = asyncio.get_running_loop().create_future()
@@ -331,7 +358,11 @@ class Archiver:
     async def _maintain_snapshots(self) -> None:
         """Take a snapshot or delete expired objects if either is due; otherwise wait for a change."""
         group, shared, now = self._group, self._shared, asyncio.get_running_loop().time()
-        if group is not None and self._snapshot_is_due():
+        if group is not None and self._bad_chunk:
+            first, self._bad_chunk = self._bad_chunk, 0
+            if await self._fill_hole(group, first):
+                self._doubted_snapshot, self._repair_due = None, now
+        elif group is not None and self._snapshot_is_due():
             await self._take_snapshot(group)
             self._retention_due = now
         elif group is not None and now >= self._retention_due:
@@ -366,7 +397,7 @@ class Archiver:
         start = self._newest.chunk_first if self._newest is not None and is_later else 1
         chunk_first = await run(_chunk_with, group, id.applied_index + 1, start)
         if chunk_first is None:
-            self._check_due = 0.0
+            self._check_due, self._bad_chunk = 0.0, start
             raise BackupError(
                 f"{group.archive.url} has lost its log at entry {id.applied_index + 1}; if this persists, set "
                 "backup.url to a new location"
@@ -392,3 +423,13 @@ def _archived(entry: Entry) -> ArchivedEntry:
 def _chunk_with(group: GroupArchive, index: int, start: int) -> int | None:
     """Return the first index of the last chunk that starts from ``start`` to ``index``, if there is one."""
     return max(takewhile(lambda first: first <= index, (first for first, _ in group.chunks(start))), default=None)
+
+
+def _commit_time_before(group: GroupArchive, index: int) -> int:
+    """Return the time of the last commit in the stored chunk before entry ``index``, or 0 if that is unknown."""
+    first = _chunk_with(group, index - 1, 1)
+    try:
+        times = [] if first is None else group.chunk(first).commit_times
+    except BadObject:
+        return 0  # It is the next one to be repaired, or no snapshot needs it.
+    return times[-1][1] if times else 0

@@ -91,7 +91,7 @@ class NodeBackup:
         self.recorder.hear(inquiry)
         archivers = dict(self.archivers)
         for number in inquiry.doubted.keys() & archivers.keys():
-            archivers[number].repair(inquiry.doubted[number])
+            archivers[number].repair(inquiry.doubted[number], inquiry.bad_chunks.get(number, 0))
         wanted = [number for number in inquiry.wanted if number in archivers]
         marks = await asyncio.gather(*(_mark(number, archivers[number], inquiry.wanted[number]) for number in wanted))
         return Answer(self._config.node.name, self.url, [mark for mark in marks if mark is not None])

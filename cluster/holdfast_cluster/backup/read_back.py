@@ -2,7 +2,7 @@
 
 Each object is read once. A chunk's key follows from the chunk before it, so new chunks need no listing, which costs ten
 times as much as a read in a cloud. An *audit* lists the objects that were read earlier, to notice their loss. Damage to
-them is left to `holdfast backup verify`.
+them is left to `holdfast backup verify`, after whose failure everything is read again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ class ReadBack:
     """One group's progress. It is kept when a request fails, so that a long chain is read despite a flaky store."""
 
     def __init__(self, threads: StoreThreads) -> None:
+        self.bad_chunk = 0
+        """The first index of the chunk that the last `read` could not read, if any."""
+        self.spoiled_until_ms = 0
+        """The time of the last snapshot that has replaced a chain with a bad object."""
         self._run = threads.run
+        self._broken: SnapshotId | None = None  # The start of a chain with a bad object, until a `read` succeeds.
         self._chain: Chain | None = None
         self._candidate: SnapshotId | None = None  # The snapshot that was last chosen to start the next chain.
         self._parts_read = 0  # Of `_candidate`.
@@ -32,12 +37,17 @@ class ReadBack:
         if self._chain is None or chain.last > self._chain.last:
             self._chain = chain
 
+    def forget(self) -> None:
+        """Have the next call read all objects again."""
+        self._chain = self._candidate = None
+
     async def read(self, group: GroupArchive, index: int, snapshot_ms: int, *, audit: bool) -> Chain:
         """Return a chain that reaches the entry ``index``. Raises BadObject or StoreUnavailable.
 
         ``snapshot_ms`` is the time of the newest snapshot that may start the chain."""
-        chain = None
+        chain, self.bad_chunk = None, 0
         if self._chain is not None:
+            start = self._chain.snapshot
             try:
                 if audit:
                     await self._run(_listed_chunks, group, self._chain)
@@ -45,22 +55,33 @@ class ReadBack:
                 if chain.snapshot.time_ms < snapshot_ms:
                     chain = await self._shorten(group, chain, snapshot_ms)
             except BadObject:
+                self._broken = self._broken or start
                 chain = self._chain = None  # A newer snapshot may not need that object. If it does, the error recurs.
         if chain is None:
-            id = await self._run(_snapshot_at, group, snapshot_ms)
+            chain = await self._read_anew(group, await self._run(_snapshot_at, group, snapshot_ms), index)
+        if self._broken not in (None, chain.snapshot):
+            self.spoiled_until_ms = chain.snapshot.time_ms
+        self._broken = None
+        return chain
+
+    async def _read_anew(self, group: GroupArchive, id: SnapshotId, index: int) -> Chain:
+        try:
             first = await self._read_snapshot(group, id, parts_max=None)
             assert first is not None
             chain = await self._extend(group, Chain(id, first, first - 1, 0), index)
-            try:
-                await self._run(_listed_chunks, group, chain)
-            except BadObject:
-                self._chain = None
-                raise
+            await self._run(_listed_chunks, group, chain)
+        except BadObject:
+            self._broken, self._chain = self._broken or id, None
+            raise
         return chain
 
     async def _extend(self, group: GroupArchive, chain: Chain, index: int) -> Chain:
         while chain.last < index:
-            chunk = await self._run(group.chunk, chain.last + 1)
+            try:
+                chunk = await self._run(group.chunk, chain.last + 1)
+            except BadObject:
+                self.bad_chunk = chain.last + 1
+                raise
             if not chunk.entries and chunk.last > chain.snapshot.applied_index:
                 raise group.archive.bad(group.chunk_key(chunk.first), "is a gap that no snapshot has closed yet")
             self._chain = chain = replace(chain, last=chunk.last, chunks=chain.chunks + 1)

@@ -4,6 +4,8 @@
 
     records/<progress>-<time>    a `Record`; the last in order is the one that counts
     records/verified-<time>      says that a trial restore succeeded at that time
+    records/failed-<time>-<from> says that one found bad objects, which spoil the times before <from> and maybe later
+                                 ones; it is deleted after the next record, for which everything is read back again
 
 `recorder` writes a record only after it has read back all that the record names. The status of a backup repeats the
 record, and a restore that ends before it fails. A key starts with the sum of the record's indexes, so that records sort
@@ -29,6 +31,8 @@ _FOLDER = "records"
 _RECORD_KEY = re.compile(rf"{_FOLDER}/[0-9]{{24}}-[0-9]{{14}}")
 _VERIFIED = f"{_FOLDER}/verified-"
 _VERIFIED_KEY = re.compile(rf"{_VERIFIED}[0-9]{{14}}")
+_FAILED = f"{_FOLDER}/failed-"
+_FAILED_KEY = re.compile(rf"{_FAILED}[0-9]{{14}}-[0-9]{{14}}")
 _LISTINGS_MAX = 3
 """A running cluster may delete the listed records before they are read, and they are then listed again."""
 
@@ -56,7 +60,7 @@ class Record(msgspec.Struct, frozen=True):
 
     time_ms: TimeMs
     restorable_from_ms: TimeMs
-    """No group has a gap after this time."""
+    """No group has a gap or a known bad object after this time. It never decreases from one record to the next."""
     groups: dict[int, RecordedGroup]
     manifest: Manifest
     """A copy, with which a restore survives the loss of the manifest."""
@@ -71,6 +75,8 @@ class Listing(NamedTuple):
 
     records: list[str]
     verifications: list[str]
+    failures: list[str]
+    """The failed verifications."""
 
     @property
     def verified_ms(self) -> int:
@@ -78,8 +84,13 @@ class Listing(NamedTuple):
         return int(self.verifications[-1].removeprefix(_VERIFIED)) if self.verifications else 0
 
     @property
+    def spoiled_until_ms(self) -> int:
+        return max((int(key.rpartition("-")[2]) for key in self.failures), default=0)
+
+    @property
     def superseded(self) -> list[str]:
-        return self.records[:-RECORDS_KEPT] + self.verifications[:-1]
+        """The keys that can be deleted once a record has taken this listing into account."""
+        return self.failures + self.records[:-RECORDS_KEPT] + self.verifications[:-1]
 
 
 class Contents(NamedTuple):
@@ -117,7 +128,7 @@ def read_contents(archive: Archive) -> Contents:
 
 def list_records(archive: Archive) -> Listing:
     keys = [key for key, _ in archive.store.objects(_FOLDER)]
-    return Listing(list(filter(_RECORD_KEY.fullmatch, keys)), list(filter(_VERIFIED_KEY.fullmatch, keys)))
+    return Listing(*(list(filter(kind.fullmatch, keys)) for kind in (_RECORD_KEY, _VERIFIED_KEY, _FAILED_KEY)))
 
 
 def newest_record(archive: Archive) -> tuple[Record | None, list[str]]:
@@ -143,4 +154,9 @@ def add_record(archive: Archive, record: Record) -> None:
 
 def add_verification(archive: Archive, time_ms: int) -> None:
     key = f"{_VERIFIED}{time_ms:014}"
+    archive.store.create(key, seal(key, b""))
+
+
+def add_failed_verification(archive: Archive, time_ms: int, spoiled_until_ms: int) -> None:
+    key = f"{_FAILED}{time_ms:014}-{spoiled_until_ms:014}"
     archive.store.create(key, seal(key, b""))

@@ -22,9 +22,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast_cluster.backup.archive import Archive, Manifest
 from holdfast_cluster.backup.archiver import FLUSHES_MAX, Shared
+from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import BackupError, BadObject, StoreUnavailable
 from holdfast_cluster.backup.read_back import ReadBack
 from holdfast_cluster.backup.record import (
@@ -73,6 +75,8 @@ class Inquiry(msgspec.Struct, frozen=True):
     """The groups whose leaders must answer with a `Mark`, each with an entry up to which to upload first, or 0."""
     doubted: dict[int, int] = {}
     """The groups that can't be read back, each with the time of the snapshot from which that was tried."""
+    bad_chunks: dict[int, int] = {}
+    """For those groups, the first index of the chunk that could not be read, or 0."""
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -135,6 +139,8 @@ class Recorder:
         self._started_ms = shared.clock_ms()
         self._failure = ""  # Why the current or last round has produced no record.
         self._misconfiguration = ""
+        self._from_ms = 0  # No record may offer an earlier time.
+        self._failed_verifications: list[str] = []  # Their keys at the last listing.
         self._heard_at = self._audit_due = self._listing_due = 0.0  # On the loop's clock.
         self._rounds = 0  # Started.
         self._proven_round = 0  # The last one that wrote a record.
@@ -211,6 +217,8 @@ class Recorder:
 
     def _learn(self, record: Record | None) -> bool:
         is_newer = record is not None and (self.record is None or record.key > self.record.key)
+        if record is not None:
+            self._from_ms = max(self._from_ms, record.restorable_from_ms)
         if is_newer:
             self.record = record
         return is_newer
@@ -221,7 +229,10 @@ class Recorder:
         self._rounds += 1
         loop, run = asyncio.get_running_loop(), self._shared.threads.run
         audit = self._requested_round > self._proven_round or loop.time() >= self._audit_due
-        archive = await self._open(audit=audit)
+        archive = await self._open()
+        listing = await self._list(archive) if audit or loop.time() >= self._listing_due else None
+        if audit:
+            await self._take_over(archive)
 
         time_ms, any_entry = self._shared.clock_ms(), dict.fromkeys(self._read_backs, 0)
         marks = await self._gather(any_entry)
@@ -231,7 +242,9 @@ class Recorder:
             number: RecordedGroup(mark.index, await self._read_back(archive, mark, later[number].index, audit=audit))
             for number, mark in sorted(marks.items())
         }
-        record = Record(time_ms, max(mark.restorable_from_ms for mark in marks.values()), groups, self._manifest)
+        self._from_ms = max(self._from_ms, *(mark.restorable_from_ms for mark in marks.values()))
+        self._stop_offering(max(read_back.spoiled_until_ms for read_back in self._read_backs.values()))
+        record = Record(time_ms, self._from_ms, groups, self._manifest)
         await run(add_record, archive, record)
 
         self._learn(record)
@@ -242,29 +255,43 @@ class Recorder:
             self._audit_due = loop.time() + AUDIT_SECONDS
         self._proven.set()
         self._proven.clear()
-        listing = await self._list(archive) if audit or loop.time() >= self._listing_due else None
         await self._inquire()
         if listing is not None and listing.superseded:
             with suppress(StoreUnavailable):  # Old records do no harm, and the archivers report a refusal to delete.
                 await run(archive.store.delete, listing.superseded[:DELETED_AT_ONCE])
 
-    async def _open(self, *, audit: bool) -> Archive:
-        """Return the archive after checking its manifest. Before an audit, take over the work of its last record."""
-        run = self._shared.threads.run
+    async def _open(self) -> Archive:
+        """Return the archive after checking its manifest."""
         if self._archive is None:
             self._archive = await self._shared.open_archive()  # This writes a lost manifest again.
-        await run(self._archive.manifest)
-        if audit and (stored := (await run(newest_record, self._archive))[0]) is not None:
-            self._learn(stored)
-            for number in stored.groups.keys() & self._read_backs.keys():
-                self._read_backs[number].adopt(stored.groups[number].chain)
+        await self._shared.threads.run(self._archive.manifest)
         return self._archive
 
     async def _list(self, archive: Archive) -> Listing:
+        """Learn of verifications. After a failed one, nothing that was read back before counts."""
         self._listing_due = asyncio.get_running_loop().time() + LISTING_SECONDS
         listing = await self._shared.threads.run(list_records, archive)
         self.verified_ms = listing.verified_ms
+        if set(listing.failures) - set(self._failed_verifications):
+            for read_back in self._read_backs.values():
+                read_back.forget()
+        self._failed_verifications = listing.failures
+        self._stop_offering(listing.spoiled_until_ms)
         return listing
+
+    async def _take_over(self, archive: Archive) -> None:
+        """Continue the work of the archive's last record. An audit must follow."""
+        stored, _ = await self._shared.threads.run(newest_record, archive)
+        self._learn(stored)
+        if stored is not None and not self._failed_verifications:
+            for number in stored.groups.keys() & self._read_backs.keys():
+                self._read_backs[number].adopt(stored.groups[number].chain)
+
+    def _stop_offering(self, spoiled_until_ms: int) -> None:
+        if spoiled_until_ms > self._from_ms:
+            logger.warning("backup: bad objects leave a gap before %s", format_time(spoiled_until_ms))
+            self._from_ms = spoiled_until_ms
+            self._shared.gaps += 1
 
     async def _gather(self, wanted: dict[int, int]) -> dict[int, Mark]:
         """Ask until each wanted group has a snapshot and has uploaded that entry. Raises BackupError."""
@@ -284,21 +311,24 @@ class Recorder:
         return marks
 
     async def _read_back(self, archive: Archive, mark: Mark, index: int, *, audit: bool) -> Chain:
+        read_back = self._read_backs[mark.number]
         try:
-            read_back = self._read_backs[mark.number]
             return await read_back.read(archive.group(mark.number), index, mark.snapshot_ms, audit=audit)
         except BadObject as error:
-            await self._inquire(doubted={mark.number: mark.snapshot_ms})
+            await self._inquire(doubted=mark)
             raise BackupError(
                 f"{self._node} can't read back what the leader of {group_name(mark.number)} has uploaded: {error}. If "
-                "this persists, check that backup.url leads to the same storage on every node"
+                "this persists, delete the object if it is damaged, so that it is uploaded again, and check that "
+                "backup.url leads to the same storage on every node"
             ) from error
 
-    async def _inquire(
-        self, *, wanted: dict[int, int] | None = None, doubted: dict[int, int] | None = None
-    ) -> list[Answer]:
+    async def _inquire(self, *, wanted: dict[int, int] | None = None, doubted: Mark | None = None) -> list[Answer]:
         url, leads = self._shared.config.url, self._leads_catalog()
-        inquiry = Inquiry(self._node, url, leads, self.record, self.verified_ms, wanted or {}, doubted or {})
+        inquiry = Inquiry(self._node, url, leads, self.record, self.verified_ms, wanted or {})
+        if doubted is not None:
+            number = doubted.number
+            bad_chunks = {number: self._read_backs[number].bad_chunk}
+            inquiry = replace(inquiry, doubted={number: doubted.snapshot_ms}, bad_chunks=bad_chunks)
         answers = await self._ask(inquiry)
         self._misconfiguration = misconfiguration({answer.node: answer.url for answer in answers})
         return answers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 from holdfast_cluster.backup.archive import GroupArchive
 from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, read_chunks
@@ -11,30 +12,41 @@ from holdfast_cluster.backup.object_store import BadObject
 from holdfast_log.types import group_name
 
 
-def bad_objects(group: GroupArchive, progress: Callable[[str], None]) -> Iterator[str]:
-    """Yield a message for each damaged or missing object of a group. Raises StoreUnavailable."""
-    name, starts = group_name(group.number), []
-    for id in group.snapshots():
+class Damage(NamedTuple):
+    message: str
+    spoiled_until_ms: int
+    """The time of the next snapshot that does not need the object; 0 if there is none yet."""
+
+
+def bad_objects(group: GroupArchive, progress: Callable[[str], None]) -> Iterator[Damage]:
+    """Yield each damaged or missing object of a group. Raises StoreUnavailable."""
+    name, snapshots = group_name(group.number), group.snapshots()
+    starts: list[tuple[int, int]] = []  # The first chunk and the time of each snapshot.
+    for id in snapshots:
         try:
             snapshot = group.snapshot(id)
-            starts.append(snapshot.chunk_first)
+            starts.append((snapshot.chunk_first, id.time_ms))
             for part in range(snapshot.parts):
                 progress(f"{name}: checking the snapshot after entry {id.applied_index:,}")
                 group.part(id, part)
         except BadObject as error:
             if id in group.snapshots():  # Otherwise the retention has deleted it meanwhile.
-                yield str(error)
-    expected: int | None = min(starts, default=1)
+                yield Damage(str(error), next((later.time_ms for later in snapshots if later > id), 0))
+
+    def of_chunk(first: int, error: BadObject) -> Damage:
+        return Damage(str(error), next((time_ms for start, time_ms in starts if start > first), 0))
+
+    expected: int | None = min((start for start, _ in starts), default=1)
     with ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="verify") as downloads:
         for first, download in read_chunks(group, expected or 1, downloads, DOWNLOADS_MAX):
             progress(f"{name}: checking the log at entry {first:,}")
             if expected is not None and first > expected:
-                yield str(group.archive.bad(group.chunk_key(expected), "is missing"))
+                yield of_chunk(expected, group.archive.bad(group.chunk_key(expected), "is missing"))
             try:
                 expected = download.result().last + 1
             except BadObject as error:
                 expected = None
-                yield str(error)
+                yield of_chunk(first, error)
 
 
 def missing_end(group: GroupArchive, archived_index: int) -> str | None:

@@ -15,7 +15,7 @@ import grpc.aio
 from holdfast_cluster.public_log.append_stream import AppendStream, AppendStreams, Context, StreamRefused
 from holdfast_cluster.public_log.errors import Addresses, refusal_of
 from holdfast_cluster.public_log.public_logs import PublicLogs
-from holdfast_log.public.errors import NotReady
+from holdfast_log.public.errors import LogRestored, NotReady
 from holdfast_log.public.options import MIB
 from holdfast_log.public.producers import Appended
 from holdfast_log.types import LogError
@@ -38,7 +38,7 @@ class LogServicer(log_pb2_grpc.LogServicer):
     """Implements the RPCs of log.proto. ``addresses`` finds a leader's address, to redirect clients to it."""
 
     def __init__(self, logs: PublicLogs, addresses: Addresses, history: Callable[[], str] = str) -> None:
-        """``history`` returns the name of the cluster's history, for `AppendStream`."""
+        """``history`` returns the name of the cluster's history, for `AppendStream` and `Tail`."""
         self._history = history
         self._logs = logs
         self._addresses = addresses
@@ -89,22 +89,38 @@ class LogServicer(log_pb2_grpc.LogServicer):
     ) -> None:
         try:
             log = self._logs.readable(request.log)
+            history = self._checked_history(request)
             offset = request.from_offset if request.HasField("from_offset") else log.state.next_offset
             reader = self._logs.reader(log, offset)
             bytes_max = min(request.max_bytes or TAIL_MESSAGE_BYTES, TAIL_MESSAGE_BYTES)
             await context.send_initial_metadata(())  # Confirm the call, since there may be no record for days.
+            if history and request.HasField("history"):
+                await context.write(
+                    pb.ReadResponse(first_offset=offset, tail_offset=log.state.next_offset, history=history)
+                )
             while True:
                 first = reader.offset
                 records = await reader.next(READ_RECORDS_MAX, bytes_max)
                 if not records:
                     await reader.wait()
                     continue
+                history = history or self._checked_history(request)
                 # The write waits while the client does not read, which is all the backpressure that is needed.
                 await context.write(
-                    pb.ReadResponse(first_offset=first, records=records, tail_offset=log.state.next_offset)
+                    pb.ReadResponse(
+                        first_offset=first, records=records, tail_offset=log.state.next_offset, history=history
+                    )
                 )
         except (LogError, OSError) as error:
             await self._abort(context, error)
+
+    def _checked_history(self, request: pb.TailRequest) -> str:
+        """Return the cluster's history, or "" on an empty node that may not know it yet. Raises LogRestored."""
+        log = self._logs.get(request.log)
+        history = self._history() if log.group.leader or log.state.next_offset else ""
+        if history and request.history not in ("", history):
+            raise LogRestored(request.log)
+        return history
 
     async def FindTail(self, request: pb.FindTailRequest, context: Context) -> pb.FindTailResponse:
         def ask(done: Callable[[None], None], failed: Failed) -> None:

@@ -75,7 +75,7 @@ class LogRestored(LogError):
     def __init__(self, number: int) -> None:
         super().__init__(
             f"the cluster was restored or recovered, so log {number} may have lost records that it had acknowledged; "
-            "open a new client, and append again what the log lacks"
+            "open a new client, append again what the log lacks, and read again from before the restored time"
         )
 
 

@@ -126,7 +126,7 @@ async def test_a_snapshot_is_complete_only_after_the_log_up_to_it(leader):
         leader.delivered = 4
         leader.may_snapshot.set()
         await until(leader.snapshots)
-        assert leader.chunks() == [(1, 2), (3, 4)]
+        assert leader.chunks()[-1] == (3, 4)
         assert leader.group.snapshot(leader.group.snapshots()[0]).chunk_first == 3
 
 

@@ -1,12 +1,13 @@
-"""Producers that live through a restore notice it, and what they send again gets the references that it had."""
+"""Producers that live through a restore or a recovery notice it, and what they send again gets the references that it had."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import shutil
+from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
 from examples.demo.processes import free_ports
-from holdfast import Client, Context, Endpoint, IngressError, Service
+from holdfast import Client, Context, Endpoint, IngressError, Service, Workflow, WorkflowContext
 from holdfast.log import LogClient, LogRestored
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node
@@ -24,13 +25,14 @@ class Cluster(Site):
         self.address = f"127.0.0.1:{self.port}"
 
     @asynccontextmanager
-    async def running(self, data):
+    async def running(self, data, name="holdfast"):
         settings = {"node.data_dir": str(self.directory / data), "node.partitions": 2, "log.segment_size": "1MiB"}
         settings |= {"listen.grpc_port": self.port, "listen.http_port": 0, "listen.admin_port": 0}
         settings |= {
             "backup.url": self.url if data == "data" else "",
             "backup.interval": "50ms",
             "node.stop_grace": "0s",
+            "node.cluster": name,
         }
         node = await Node.start(load(env={}, overrides=settings))
         try:
@@ -99,3 +101,72 @@ async def test_producers_are_stopped_by_a_restore_but_not_by_a_restart(tmp_path)
                 await send(again, range(12))
             await until(lambda: {each[0] for each in charged} >= set(range(3, 12)))
     assert {each for each in charged if 3 <= each[0] < 6} == lost
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("appended_later", [0, 2])
+async def test_a_tail_is_stopped_by_a_restore_but_not_by_a_restart(tmp_path, appended_later):
+    cluster = Cluster(tmp_path)
+    async with LogClient(cluster.address) as log, aclosing(log.tail(0)) as tail:
+        async with cluster.running("data") as node:
+            await log.append(b"kept")
+            assert (await anext(tail)).value == b"kept"
+            time = await flush(node)
+        async with cluster.running("data") as node:
+            await log.append(b"lost")
+            assert (await anext(tail)).value == b"lost"
+        await cluster.restore_to(time)
+        async with cluster.running("new"), LogClient(cluster.address) as other:
+            for _ in range(appended_later):
+                await other.append(b"new")
+            with pytest.raises(LogRestored):
+                await anext(tail)
+
+
+@pytest.mark.slow
+async def test_a_recovery_stops_a_producer_and_gives_lost_work_its_references_again(tmp_path):
+    cluster, payments, orders, charged = Cluster(tmp_path), Service("payments"), Workflow("orders"), []
+
+    @payments.handler
+    async def charge(ctx: Context, purpose: str) -> None:
+        reference = (purpose, ctx.id, str(ctx.uuid()))
+        await ctx.run(lambda: charged.append(reference), name="charge")
+
+    @orders.main
+    async def run(ctx: WorkflowContext) -> None:
+        await ctx.call(charge, str(ctx.uuid()))
+
+    async def work(client, producer, offsets):
+        for offset in offsets:
+            await producer.send(charge, f"record {offset}", offset=offset)
+        await client.call(run["o-1"])
+        await until(lambda: producer.durable == 1 and len(set(charged)) >= 2)
+
+    async with Endpoint([payments, orders]).running("127.0.0.1:0") as port, Client(cluster.address) as client:
+        producer = await client.ingest("payments").__aenter__()
+        async with cluster.running("data") as node:
+            await node.deployment_admin.register(f"127.0.0.1:{port}")
+            await producer.send(charge, "record 0", offset=0)
+            await until(lambda: producer.durable == 0 and charged)
+            await client.call(charge, "after record 0")
+        shutil.copytree(tmp_path / "data", tmp_path / "behind")  # A replica that lacks what follows.
+        charged.clear()
+        async with cluster.running("data"):
+            await work(client, producer, [1])
+            await until(lambda: any(each[0] == "record 1" for each in charged))
+        lost = {each for each in charged if each[0] != "record 0"}
+        charged.clear()
+        settings = ("--set", "node.cluster=recovered", "--set", "log.segment_size=1MiB", "--yes")
+        result = await cluster.run(
+            "cluster", "recover", f"{tmp_path}/behind", "--data-dir", f"{tmp_path}/new", *settings
+        )
+        assert result.exit_code == 0, result.output
+
+        async with cluster.running("new", name="recovered"):
+            with pytest.raises(IngressError, match="send all records again"):
+                await producer.__aexit__(None, None, None)
+            async with client.ingest("payments") as again:
+                await work(client, again, [0, 1])
+            await until(lambda: any(each[0] == "record 1" for each in charged))
+    assert {each for each in charged if each[0] != "record 0"} == lost
+    assert len(lost) == 2

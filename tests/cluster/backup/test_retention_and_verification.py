@@ -19,7 +19,7 @@ def archive(tmp_path):
 
 
 def problems(archive):
-    return list(bad_objects(archive.group(0), lambda text: None))
+    return [damage.message for damage in bad_objects(archive.group(0), lambda text: None)]
 
 
 @pytest.mark.parametrize(("horizon", "kept"), [(4, [1, 3, 5, 7]), (6, [3, 5, 7]), (99, [5, 7])])

@@ -59,7 +59,9 @@ def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
 
 def backup_findings(backup: pb.BackupStatus) -> Iterator[pb.Finding]:
     if backup.problem:
-        yield pb.Finding(severity=ERROR, message=f"the backup is failing: {backup.problem}; see `holdfast backup status`")
+        yield pb.Finding(
+            severity=ERROR, message=f"the backup is failing: {backup.problem}; see `holdfast backup status`"
+        )
 
 
 def unresponsive_findings(silent: Iterable[str], alive: Container[str]) -> Iterator[pb.Finding]:

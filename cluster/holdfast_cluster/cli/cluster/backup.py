@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -104,7 +106,8 @@ def verify(
     The latest state is restored into a temporary directory (TMPDIR), so this command needs the store's credentials and
     space for the tables. It must reach the archive's record. Without URL, the cluster names its archive, and the
     restore must also reach every entry that the cluster had committed when the command began. Exit code 1 if anything
-    is damaged or missing. A success is noted in the archive, for `backup status` and the metrics.
+    is damaged or missing. The result is noted in the archive, for `backup status` and the metrics. After a failure the
+    cluster reads the latest state back again, and replaces what it can.
 
     \b
     Examples:
@@ -130,8 +133,8 @@ def verify(
 
 
 def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bool, as_json: bool) -> None:
-    from holdfast_cluster.backup.object_store import BackupError
-    from holdfast_cluster.backup.record import add_verification, read_contents
+    from holdfast_cluster.backup.object_store import StoreUnavailable
+    from holdfast_cluster.backup.record import add_failed_verification, add_verification, read_contents
     from holdfast_cluster.backup.verification import bad_objects, missing_end
     from holdfast_cluster.cli.common.output import Progress
     from holdfast_cluster.cli.node.restore import find_archive, print_groups, reporting_errors, result_document, try_out
@@ -139,6 +142,12 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
     started_ms = now_ms()
     live: list[admin_pb2.BackupGroup] = []
     problems: list[str] = []
+    spoiled_until_ms, asks_cluster = 0, url is None
+
+    def note_failure() -> None:
+        if _note(partial(add_failed_verification, archive, now_ms(), spoiled_until_ms)) and asks_cluster:
+            _await_reaction(address, timeout_s)
+
     if url is None:
         found = _status(address)
         live = list(found.groups)
@@ -149,10 +158,14 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         problems += filter(None, (missing_end(archive.group(group.number), group.archived_index) for group in live))
         if every_object:
             groups = map(archive.group, read_contents(archive).groups)
-            problems += [problem for group in groups for problem in bad_objects(group, progress.show)]
+            for damage in (each for group in groups for each in bad_objects(group, progress.show)):
+                problems.append(damage.message)
+                spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
         try:
             restored = try_out(archive, None, progress.show)
         except CommandFailed as failure:
+            if not isinstance(failure.__cause__, StoreUnavailable | OSError):
+                note_failure()
             raise CommandFailed(
                 "\n".join([*(p for p in problems if p not in failure.message), failure.message])
             ) from None
@@ -162,17 +175,38 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         if (index := restored.reached.get(group.number, 0)) < group.committed_index
     ]
     if problems := list(dict.fromkeys([*problems, *restored.damaged])):
+        note_failure()
         raise CommandFailed("\n".join(problems))
     if restored.complete_until_ms:
-        try:
-            add_verification(archive, started_ms)
-        except BackupError as error:
-            click.echo(printable(f"warning: the cluster won't learn of this verification: {error}"), err=True)
+        _note(partial(add_verification, archive, started_ms))
     if as_json:
         print_json(result_document(archive, restored))
         return
     print_groups(restored)
     click.echo(f"{archive.url} can be restored")
+
+
+def _note(write: Callable[[], None]) -> bool:
+    """Write the result of a verification into the archive, and return whether that was possible."""
+    from holdfast_cluster.backup.object_store import BackupError
+
+    try:
+        write()
+    except BackupError as error:
+        click.echo(printable(f"warning: the cluster won't learn of this verification: {error}"), err=True)
+        return False
+    return True
+
+
+def _await_reaction(address: str, timeout_s: float) -> None:
+    """Wait until the status reflects a failed verification. The first new record may not know of it yet."""
+    deadline, record_times = time.monotonic() + timeout_s, set[int]()
+    with suppress(CommandFailed):  # The verification's own failure is the one to report.
+        while time.monotonic() < deadline and not (found := _status(address)).problem:
+            record_times.add(found.restorable_until_ms)
+            if len(record_times) > 2:
+                return
+            time.sleep(POLL_SECONDS)
 
 
 def _await_record(

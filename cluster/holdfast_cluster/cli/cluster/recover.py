@@ -28,7 +28,7 @@ MAY_BE_LOST = """
 what may be lost:
   - Everything that only the lost nodes had, even if it was acknowledged: calls, results, state, records of public logs,
     and, in partition 0, deployments, limits and service settings. Steps whose results are lost run again.
-  - Kafka and outbox sources don't deliver again what they have delivered once.
+  - Delivered outbox rows, which the app must write again. Kafka readers send lost records again by themselves.
   - The replication factor, drained nodes and chosen leaders; cluster.replication applies again."""
 
 

@@ -1,6 +1,7 @@
 """Builds an archive of two partitions object by object, for tests that need an exact layout and no node."""
 
 import asyncio
+import os
 from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,6 +26,23 @@ async def open_tables(directory: Path, partition: int):
         yield store
     finally:
         await store.close()
+
+
+def watch_tables(monkeypatch) -> tuple[set[int], list[int]]:
+    """Collect the inodes that ``os.fsync`` is called for, and the indexes at which tables are written back."""
+    synced, flushed, fsync, flush = set(), [], os.fsync, LmdbStore.flush
+
+    def note_fsync(descriptor):
+        synced.add(os.fstat(descriptor).st_ino)
+        fsync(descriptor)
+
+    def note_flush(store, index):
+        flushed.append(index)
+        return flush(store, index)
+
+    monkeypatch.setattr(os, "fsync", note_fsync)
+    monkeypatch.setattr(LmdbStore, "flush", note_flush)
+    return synced, flushed
 
 
 class BuiltArchive(Archive):

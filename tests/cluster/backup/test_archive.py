@@ -11,7 +11,7 @@ from holdfast_cluster.backup import archive as a
 from holdfast_cluster.backup.object_store import BackupError, BadObject, StoreUnavailable
 from holdfast_cluster.backup.retention import expired
 from holdfast_cluster.config.loading import ConfigError, load
-from holdfast_log.types import EntryKind
+from holdfast_log.types import PUBLIC_LOG_FIRST, EntryKind
 
 
 @pytest.fixture
@@ -59,6 +59,36 @@ def test_a_chunk_with_a_valid_checksum_and_arbitrary_content_is_decoded_or_named
             assert len(chunk.entries) in (0, chunk.last)
     assert problems
     assert all(key in problem for problem in problems)
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "entries", "commit_times"),
+    [(2, 1, 0, []), (1, 2, 1, [(2, 5)]), (1, 2, 2, []), (1, 2, 2, [(1, 5)])],
+)
+def test_a_chunk_needs_an_entry_and_a_time_for_each_index(first, last, entries, commit_times):
+    with pytest.raises(ValueError, match="entries"):
+        a.Chunk(first, last, 0, [a.ArchivedEntry(1, EntryKind.NORMAL, b"")] * entries, commit_times)
+
+
+def test_a_chunk_is_neither_replaced_nor_read_under_another_index(archive):
+    group = archive.group(0)
+    assert group.add_chunk(a.Chunk(1, 2, 2))
+    assert (group.add_chunk(a.Chunk(1, 9, 9)), group.chunk(1).last) == (None, 2)
+    archive.store.create(group.chunk_key(3), a.seal(group.chunk_key(3), msgspec.msgpack.encode(a.Chunk(4, 5, 5))))
+    with pytest.raises(BadObject, match="starts at entry 4"):
+        group.chunk(3)
+
+
+def test_listings_start_and_end_where_asked_and_ignore_foreign_keys(archive):
+    group, ids = archive.group(PUBLIC_LOG_FIRST), [a.SnapshotId(index, 5, "0" * 16) for index in (1, 2)]
+    for id in ids:
+        group.add_chunk(a.Chunk(id.applied_index, id.applied_index, 0))
+        group.add_part(id, 0, b"")
+        group.add_snapshot(id, a.Snapshot(1, 1, parts=1))
+    for key in ("log-0/log/notes", "log-0/snapshots/notes", "log-9999/log/notes", "log-old/log/notes"):
+        archive.store.create(key, b"")
+    assert ([first for first, _ in group.chunks(2)], group.snapshots(), archive.public_logs()) == ([2], ids, [0])
+    assert list(group.part_keys_before(2)) == [group.part_key(ids[0], 0)]
 
 
 def test_the_object_format_is_stable():

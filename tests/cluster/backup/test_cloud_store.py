@@ -12,7 +12,7 @@ import trustme
 
 from holdfast_cluster.backup import cloud_store
 from holdfast_cluster.backup.cloud_store import CloudStore
-from holdfast_cluster.backup.object_store import StoreUnavailable
+from holdfast_cluster.backup.object_store import BadObject, StoreUnavailable
 from tests.cluster.backup.fake_cloud import fake_cloud, isolate
 
 URL = "s3://bucket"
@@ -41,6 +41,17 @@ def test_a_conflict_that_stored_nothing_is_retried_and_never_counts_as_stored(cl
         store.create("always", b"content")
     assert not store.create("once", b"other")
     assert cloud.objects == {"once": b"content"}
+
+
+def test_a_missing_or_oversized_object_is_bad_but_a_refused_read_proves_nothing(cloud):
+    cloud.objects, store = {"key": b"12345"}, CloudStore(URL)
+    assert store.read("key", 5) == b"12345"
+    for key, problem in (("other", "is missing"), ("key", "the limit is 4")):
+        with pytest.raises(BadObject, match=problem):
+            store.read(key, 4)
+    cloud.intercept = lambda request: error(403, "AccessDenied")
+    with pytest.raises(StoreUnavailable):
+        store.read("key", 5)
 
 
 def test_a_bucket_with_object_lock_gets_a_checksum_and_a_refused_deletion_is_reported(cloud):

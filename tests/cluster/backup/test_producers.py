@@ -1,4 +1,4 @@
-"""Producers that live through a restore or a recovery notice it, and what they send again gets the references that it had."""
+"""Clients notice a restore or a recovery, and what they send again gets the references that it had."""
 
 import asyncio
 import shutil

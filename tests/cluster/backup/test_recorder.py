@@ -3,12 +3,13 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast_cluster.backup.archive import Archive, ArchivedEntry, Chunk, Manifest, Snapshot, SnapshotId
 from holdfast_cluster.backup.archiver import Shared
 from holdfast_cluster.backup.object_store import FolderStore
 from holdfast_cluster.backup.record import newest_record
-from holdfast_cluster.backup.recorder import Answer, Mark, Recorder
+from holdfast_cluster.backup.recorder import Answer, Inquiry, Mark, Recorder, misconfiguration
 from holdfast_cluster.config.config import BackupConfig
 from holdfast_log.types import EntryKind
 from tests.waiting import until
@@ -121,3 +122,38 @@ async def test_a_record_is_restorable_from_the_time_at_which_its_last_group_is(l
     running.cancel()
     await asyncio.wait([running])
     assert recorder.record.restorable_from_ms == 7
+
+
+@pytest.mark.parametrize("lacks", [{"restorable_from_ms": 0}, {"archived_index": 0}])
+async def test_a_leader_without_a_snapshot_or_its_uploads_fails_the_round_with_its_problem(leader, monkeypatch, lacks):
+    monkeypatch.setattr("holdfast_cluster.backup.recorder.PATIENCE_SECONDS", 0)
+
+    async def ask(inquiry):
+        [answer] = await leader.ask(inquiry)
+        return [replace(answer, marks=[replace(answer.marks[0], problem="no space", **lacks)])]
+
+    shared = Shared(BackupConfig(url=leader.archive.url), lambda: 10, leader.open_archive)
+    recorder = Recorder("node-1", [0], MANIFEST, shared, leads_catalog=lambda: True, ask=ask)
+    running = asyncio.create_task(recorder.run())
+    await until(lambda: recorder.problem or recorder.record)
+    running.cancel()
+    await asyncio.wait([running])
+    assert (recorder.problem, recorder.record) == ("partition 0: no space", None)
+
+
+async def test_a_record_counts_only_if_it_is_newer_of_the_same_store_and_not_stale(leader, recorder):
+    await recorder.flush(b"first")
+    first = recorder.record
+    await recorder.flush(b"second")
+    second = recorder.record
+    recorder.hear(Inquiry("node-2", leader.archive.url, True, first, 0))
+    recorder.hear(Inquiry("node-2", "file:///elsewhere", True, replace(second, time_ms=10**9), 0))
+    assert (recorder.record, recorder.problem) == (second, "")
+    leader.index += 3_600_000
+    assert "old" in recorder.problem
+
+
+def test_nodes_must_all_back_up_to_one_place():
+    assert not misconfiguration({"a": "s3://b/p", "b": "s3://b/p/archive"})
+    assert "different places" in misconfiguration({"a": "s3://b/p", "b": "s3://b/p2/archive"})
+    assert "has no backup.url" in misconfiguration({"a": "s3://b/p", "b": ""})

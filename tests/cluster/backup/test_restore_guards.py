@@ -21,7 +21,7 @@ from holdfast_partition_processor.model.flow import LimitRules
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_proto import admin_pb2 as pb
-from tests.cluster.backup.built_archive import TERM, BuiltArchive, open_tables, time_of
+from tests.cluster.backup.built_archive import TERM, BuiltArchive, open_tables, time_of, watch_tables
 from tests.partition_processor.leader.fakes import invoke
 
 LOG = public_log_group(0)
@@ -82,6 +82,14 @@ async def test_a_restore_fails_if_even_the_oldest_snapshot_is_ahead(archive):
     await add_snapshot_with_unsent_message(archive)
     archive.store.delete([archive.group(1).snapshot_key(archive.group(1).snapshots()[0])])
     with pytest.raises(BackupError, match=r"oldest snapshot of partition 1.*is ahead"):
+        await archive.restore()
+
+
+async def test_a_bad_chunk_that_makes_a_snapshot_seem_ahead_is_named_instead_of_that_snapshot(archive):
+    await add_snapshot_with_unsent_message(archive)
+    archive.store.delete([archive.group(1).snapshot_key(archive.group(1).snapshots()[0])])
+    archive.damage(archive.add_entries(0, 1, call(1)))
+    with pytest.raises(NotRestorable, match=r"partition-0/log/0+1 is truncated"):
         await archive.restore()
 
 
@@ -287,3 +295,12 @@ async def test_damage_to_the_last_write_of_a_restore_is_not_taken_for_a_torn_tai
     segment.write_bytes(content)
     with pytest.raises(WalCorrupted), archive.wal():
         pass
+
+
+async def test_downloaded_tables_are_synced_and_replayed_changes_do_not_pile_up(archive, monkeypatch):
+    archive.add_entries(1, 1, call(1), call(2))
+    monkeypatch.setattr(restoring, "PENDING_BYTES_MAX", 0)
+    synced, flushed = watch_tables(monkeypatch)
+    await archive.restore()
+    assert {path.stat().st_ino for path in archive.data_dir.glob("partitions/*/data.mdb")} <= synced
+    assert flushed[:2] == [1, 2]

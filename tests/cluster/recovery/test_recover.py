@@ -28,6 +28,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.store import LmdbStore
+from tests.cluster.backup.built_archive import watch_tables
 from tests.partition_processor.leader.fakes import invoke
 
 LOG = public_log_group(0)
@@ -314,3 +315,13 @@ def test_a_replica_that_its_node_has_dropped_is_not_used(tmp_path):
         assert [each.path for each in found.ranked(1)] == [a, b]
         found.directories[0].wal.indexes[1].dropped = True
         assert [each.path for each in found.ranked(1)] == [b]
+
+
+def test_copied_tables_are_synced_and_replayed_changes_do_not_pile_up(tmp_path, monkeypatch):
+    a, new = survivor(tmp_path / "a", WHOLE | {0: [1, 2, 3]}), tmp_path / "new"
+    asyncio.run(LmdbStore.open(a / "partitions" / "0", partition=0).close())
+    monkeypatch.setattr(rebuild, "PENDING_BYTES_MAX", 0)
+    synced, flushed = watch_tables(monkeypatch)
+    assert recover(new, a, "--yes").exit_code == 0
+    assert (new / "partitions" / "0" / "data.mdb").stat().st_ino in synced
+    assert flushed[:3] == [1, 2, 3]

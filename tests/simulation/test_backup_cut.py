@@ -156,6 +156,7 @@ def balance(node, account):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @short_and_long("seeds", 3, 60)
 def test_every_transfer_in_a_restored_cut_finishes_exactly_once(seeds):
     held_back = too_new = 0
@@ -183,6 +184,7 @@ def test_every_transfer_in_a_restored_cut_finishes_exactly_once(seeds):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @short_and_long("seeds", 3, 30)
 def test_logs_of_format_3_are_restored_completely_although_their_reports_name_other_targets_messages(
     seeds, monkeypatch

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from holdfast_cluster.backup.archive import Archive, open_store
 from holdfast_cluster.backup.object_store import BackupError
 from holdfast_cluster.backup.record import Record, newest_record
-from holdfast_cluster.backup.restore import restore
+from holdfast_cluster.backup.restore import NotRestorable, restore
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.types import Entry, EntryKind
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -185,6 +185,12 @@ class BackupWorld(World):
             try:
                 asyncio.run(restore(_archive(), config_of("new", Path(directory)), until_ms, lambda text: None))
             except BackupError as error:
+                latest_ms = error.latest_ms if isinstance(error, NotRestorable) and "has a gap" in str(error) else None
+                if until_ms is None and latest_ms is not None and latest_ms >= stated_ms:
+                    # The archive has entries beyond a gap that follows its record. An operator must accept their loss.
+                    self.env.milestones.reach("a gap follows the record")
+                    self._check_restore(latest_ms, stated_ms)
+                    return
                 raise Violation("restorable", f"{when}: {error}") from error
             cluster = RestoredCluster(Path(directory))
         restored = []

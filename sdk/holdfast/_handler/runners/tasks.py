@@ -206,14 +206,13 @@ class DurableTask(asyncio.Task[T]):
             cancelled = TaskCancelled.of(self.request, self.get_loop())
             if not isinstance(raised, BaseExceptionGroup):
                 raise cancelled from None
-            group = cast("BaseExceptionGroup[BaseException]", raised)
-            raise BaseExceptionGroup(group.message, [*group.exceptions, cancelled]) from None
+            raise BaseExceptionGroup(raised.message, [*raised.exceptions, cancelled]) from None
         finally:
             self._is_leaving_group = False
             del self, leave, error, trace  # The traceback of the task's error holds this frame.
 
 
-wrap_task_group_exit(DurableTask, DurableTask.leave_group)
+wrap_task_group_exit(DurableTask, DurableTask[Any].leave_group)
 
 
 def cancel_task(task: DurableTask[Any], request: CancelRequest, message: str | None = None) -> None:

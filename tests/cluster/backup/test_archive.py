@@ -89,6 +89,7 @@ def test_listings_start_and_end_where_asked_and_ignore_foreign_keys(archive):
         archive.store.create(key, b"")
     assert ([first for first, _ in group.chunks(2)], group.snapshots(), archive.public_logs()) == ([2], ids, [0])
     assert list(group.part_keys_before(2)) == [group.part_key(ids[0], 0)]
+    assert (archive.group(0).folder, group.folder) == ("partition-0", "log-0")
 
 
 def test_the_object_format_is_stable():

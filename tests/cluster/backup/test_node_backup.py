@@ -72,4 +72,4 @@ async def test_a_flush_lists_only_finished_groups_and_a_stop_flushes(node):
     archiver.flush.side_effect = LogError("deposed")
     assert await node.backup.flush(60, b"id") == []
     await node.backup.close()
-    assert archiver.flush.await_count == 3
+    assert (archiver.flush.await_count, archiver.cancel.called) == (3, True)

@@ -148,6 +148,7 @@ async def test_a_record_counts_only_if_it_is_newer_of_the_same_store_and_not_sta
     second = recorder.record
     recorder.hear(Inquiry("node-2", leader.archive.url, True, first, 0))
     recorder.hear(Inquiry("node-2", "file:///elsewhere", True, replace(second, time_ms=10**9), 0))
+    assert second != first
     assert (recorder.record, recorder.problem) == (second, "")
     leader.index += 3_600_000
     assert "old" in recorder.problem

@@ -115,6 +115,30 @@ def wrap_task_group_exit(task_type: type[asyncio.Task[Any]], wrapper: Callable[.
     asyncio.TaskGroup.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
 
 
+def wrap_timeouts(task_type: type[Any]) -> None:
+    """Tell tasks of this type which timeout they leave. A timeout calls ``mark = task.enter_timeout()``, and ends
+    through ``task.leave_timeout(leave, error, mark)``, where ``leave`` is its own ``__aexit__``."""
+    enter, leave = asyncio.Timeout.__aenter__, asyncio.Timeout.__aexit__
+
+    @wraps(enter)
+    def __aenter__(timeout: Any) -> Any:
+        task: Any = asyncio.current_task()
+        if type(task) is task_type:
+            timeout._holdfast_mark = task.enter_timeout()
+        return enter(timeout)
+
+    @wraps(leave)
+    def __aexit__(timeout: Any, kind: Any, error: Any, trace: Any) -> Any:
+        if type(timeout._task) is task_type:
+            return timeout._task.leave_timeout(
+                partial(leave, timeout, kind, error, trace), error, timeout._holdfast_mark
+            )
+        return leave(timeout, kind, error, trace)
+
+    asyncio.Timeout.__aenter__ = __aenter__  # type: ignore[method-assign,assignment]
+    asyncio.Timeout.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
+
+
 def is_anyio_timeout(error: TimeoutError) -> bool:
     """Return whether ``anyio.fail_after`` raised the error, which has no cause."""
     trace = error.__traceback__

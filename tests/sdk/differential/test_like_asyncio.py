@@ -75,3 +75,7 @@ def test_journals_of_the_previous_release_replay_unchanged(
     assert diverging() == {}
     monkeypatch.setattr(journal, "rules_of", lambda _: TASK_RULES)
     assert len(diverging()) > count // 10, "the programs depend on the rules"
+
+
+def test_a_timeout_that_expires_during_cleanup_does_not_hide_the_cancellation() -> None:
+    assert differences(range(1378, 1379)) == ({}, 1)

@@ -24,7 +24,7 @@ import msgspec
 
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
-from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit
+from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit, wrap_timeouts
 
 T = TypeVar("T")
 
@@ -126,6 +126,7 @@ class DurableTask(asyncio.Task[T]):
     request: CancelRequest | None = None
     """The latest cancellation of the invocation that has reached this task."""
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
+    _requests_before_timeout = 0  # Set only in `leave_timeout`.
     _is_leaving_group = False
     _anyio_reason: str | None = None
     """Identifies the cancel scope of anyio that passed `request` on. It would repeat that at each await, which would
@@ -175,12 +176,31 @@ class DurableTask(asyncio.Task[T]):
         return count - self._requests if self._is_leaving_group else count
 
     def uncancel(self) -> int:
-        """Before Python 3.11.3, a timeout raises TimeoutError only if this returns zero."""
         count = super().uncancel()
         self._requests = min(self._requests, count)
-        if sys.version_info < (3, 11, 3) and not isinstance(sys.exception(), TaskCancelled):
-            return count - self._requests
-        return count
+        return count - min(self._requests, self._requests_before_timeout)
+
+    def enter_timeout(self) -> int:
+        return self._requests
+
+    async def leave_timeout(
+        self, leave: Callable[[], Awaitable[Any]], error: BaseException | None, requests_before: int
+    ) -> Any:
+        """Run ``Timeout.__aexit__``. If the timeout has interrupted the cleanup of a cancellation, the cancellation
+        goes on, and so ``except Cancelled`` must still match.
+
+        Before Python 3.11.3, a timeout raises TimeoutError only if `uncancel` returns zero. So the cancellations that
+        came before the timeout began are hidden from it.
+        """
+        self._requests_before_timeout = requests_before if sys.version_info < (3, 11, 3) else 0
+        try:
+            result = await leave()
+            if type(error) is asyncio.CancelledError and self.request is not None and self._requests > requests_before:
+                raise TaskCancelled.of(self.request, self.get_loop()) from error
+            return result
+        finally:
+            self._requests_before_timeout = 0
+            del self, leave, error  # The traceback of the task's error holds this frame.
 
     async def leave_group(
         self,
@@ -213,6 +233,7 @@ class DurableTask(asyncio.Task[T]):
 
 
 wrap_task_group_exit(DurableTask, DurableTask[Any].leave_group)
+wrap_timeouts(DurableTask)
 
 
 def cancel_task(task: DurableTask[Any], request: CancelRequest, message: str | None = None) -> None:

@@ -186,7 +186,7 @@ class BackupWorld(World):
                 asyncio.run(restore(_archive(), config_of("new", Path(directory)), until_ms, lambda text: None))
             except BackupError as error:
                 latest_ms = error.latest_ms if isinstance(error, NotRestorable) and "has a gap" in str(error) else None
-                if until_ms is None and latest_ms is not None and latest_ms >= stated_ms:
+                if latest_ms is not None and stated_ms <= latest_ms < (until_ms or latest_ms + 1):
                     # The archive has entries beyond a gap that follows its record. An operator must accept their loss.
                     self.env.milestones.reach("a gap follows the record")
                     self._check_restore(latest_ms, stated_ms)

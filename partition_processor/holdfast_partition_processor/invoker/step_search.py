@@ -6,7 +6,8 @@ log does not record which process that is, so all processes of the app are asked
     FindSteps to each session ──▶ one has the steps ──▶ the attempt is opened there
                               └─▶ none has, or the time is up ──▶ the attempt is opened like any other
 
-The time is not up while a process that has not answered may be silent; see `Session.may_be_silent`.
+The time is not up while a process that has not answered may be silent; see `Session.may_be_silent`. Processes that
+are still connecting are awaited even if the journal shows no step, because its command may have been lost.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class _Search:
     attempt: Attempt
     ends_at: float
     is_patient: bool | None = None
-    """Whether processes that are slow, or still connecting, are worth a delay. None until that matters."""
+    """Whether processes that are slow to answer are worth a delay. None until that matters."""
     asked: set[Session] = field(default_factory=set)
     unanswered: set[_Question] = field(default_factory=set)
     answers_due_at: float = 0.0
@@ -59,7 +60,7 @@ class StepSearches:
         """Do the same as `Sessions.open`, but prefer the process that has the invocation's steps."""
         connected, are_more_expected = self._sessions.connected(address)
         has_choice = len(connected) > 1 or any(each.peer_is_draining for each in connected)
-        if not (has_choice or (are_more_expected and self._has_unfinished_step(attempt))):
+        if not (has_choice or are_more_expected):
             self._sessions.open(address, attempt)
             return
         search = self._searches[attempt] = _Search(address, attempt, self._loop.time() + SEARCH_SECONDS_MAX)
@@ -118,9 +119,9 @@ class StepSearches:
             return  # A step keeps that process from answering, and it may be one of this invocation.
         if search.unanswered and now < min(search.answers_due_at, search.ends_at):
             return
-        if are_more_expected and self._sessions.is_stopping and self._is_patient(search):
+        if are_more_expected and self._sessions.is_stopping:
             return  # The missing processes can no longer connect, so the next leader has to ask them.
-        if now >= search.ends_at or not ((search.unanswered or are_more_expected) and self._is_patient(search)):
+        if now >= search.ends_at or not (are_more_expected or (search.unanswered and self._is_patient(search))):
             self._end(search, partial(self._sessions.open, search.address))
 
     def _end(self, search: _Search, open_stream: Callable[[Attempt], None] | None = None) -> None:

@@ -13,7 +13,7 @@ from holdfast_proto.session import Limits, Session
 from tests.waiting import until
 
 ADDRESS = "app.test:9080"
-RUN, RUN_COMPLETION = encode_frame(MessageType.RUN, b""), encode_frame(MessageType.RUN_COMPLETION, b"")
+RUN = encode_frame(MessageType.RUN, b"")
 
 
 class Process(Session):
@@ -93,9 +93,10 @@ async def test_the_attempt_goes_to_any_process_if_none_can_take_its_steps_over(s
     assert (search.went_to, last.node.streams) == (["any"], {})
 
 
-async def test_a_process_that_connects_late_is_asked_too(monkeypatch):
+@pytest.mark.parametrize("journal", [RUN, b""], ids=["recorded step", "step whose command was lost"])
+async def test_a_process_that_connects_late_is_asked_too(monkeypatch, journal):
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
-    search = Search(first := Process(), are_more_expected=True)
+    search = Search(first := Process(), are_more_expected=True, journal=journal)
     first.answer(has_steps=False)
     search.processes.append(late := Process())
     await until(lambda: late.node.streams)
@@ -119,7 +120,6 @@ async def test_a_stopping_node_does_not_give_up_on_the_processes_that_it_no_long
 
 async def test_the_attempt_is_not_delayed_if_there_is_no_choice_or_nobody_to_ask():
     assert Search(Process()).went_to == ["any"]
-    assert Search(Process(), are_more_expected=True, journal=RUN + RUN_COMPLETION).went_to == ["any"]
     assert Search(Process(finds_steps=False), Process(finds_steps=False)).went_to == ["any"]
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import shutil
 import statistics
@@ -51,6 +50,7 @@ class System:
         )
         self.address = cluster.grpc[0]
         self.lag_ms = 0
+        self.workflows = 0
         self._running = workloads.Running(cluster.ports, [cluster.nodes[0].pid], app.pid)
 
     async def load(self, seconds: float) -> float:
@@ -63,13 +63,8 @@ class System:
         finally:
             sampling.cancel()
             await asyncio.wait([sampling])
+        self.workflows += row.calls
         return row.node_cpu_us + row.app_cpu_us
-
-    def workflows(self) -> int:
-        statement = "select count(*) from sys_invocation where target_service_name = 'checkout'"
-        with grpc.insecure_channel(self.address) as channel:
-            response = admin_pb2_grpc.AdminStub(channel).Query(admin_pb2.QueryRequest(statement=statement), SECONDS_MAX)
-        return int(json.loads(response.rows)[0][0])
 
     async def _sample_lag(self) -> None:
         async with grpc.aio.insecure_channel(self.address) as channel:
@@ -87,8 +82,8 @@ def rows(directory: Path, options: argparse.Namespace) -> Iterator[Row]:
         plain, backed_up = System(stack, directory / "off"), System(stack, directory / "on", f"backup.url={url}")
         pairs = [[runner.run(each.load(options.seconds)) for each in (plain, backed_up)] for _ in range(options.rounds)]
         share = statistics.median(100 * (on - off) / off for off, on in pairs)
-        yield Row("cost", backed_up.workflows(), round(share, 1), "% of CPU", "<= 10 %")
-        while (count := backed_up.workflows()) < options.workflows:
+        yield Row("cost", backed_up.workflows, round(share, 1), "% of CPU", "<= 10 %")
+        while (count := backed_up.workflows) < options.workflows:
             runner.run(backed_up.load(10 * options.seconds))
         yield Row("lag", count, backed_up.lag_ms / 1_000, "s", "<= 5 s")
         subprocess.run([HOLDFAST, "backup", "now", "--address", backed_up.address], check=True, capture_output=True)

@@ -104,6 +104,7 @@ class Row:
     app_cpu_us: float
     node_rss_mib: float
     processes: int = 1
+    calls: int = 0
 
 
 @dataclass(frozen=True)
@@ -282,4 +283,5 @@ async def measure(
         node_cpu_us=round(node_used / calls * 1e6, 1),
         app_cpu_us=round(app_used / calls * 1e6, 1),
         node_rss_mib=round(max(map(resident_mib, running.node_pids)), 1),
+        calls=calls,
     )

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.slow(15)]
 
 KEYS = {
     "workload", "transport", "nodes", "in_flight", "calls_per_s", "p50_ms", "p95_ms", "p99_ms",
-    "node_cpu_us", "app_cpu_us", "node_rss_mib", "processes",
+    "node_cpu_us", "app_cpu_us", "node_rss_mib", "processes", "calls",
 }  # fmt: skip
 
 

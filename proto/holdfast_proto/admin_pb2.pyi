@@ -4138,6 +4138,7 @@ class BackupStatus(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     VERIFIED_MS_FIELD_NUMBER: _builtins.int
+    VERIFICATION_FAILED_MS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """Whether any node has a backup.url. If not, the other fields are empty."""
     url: _builtins.str
@@ -4154,6 +4155,8 @@ class BackupStatus(_message.Message):
     """Why the backup is failing; empty if it works."""
     verified_ms: _builtins.int
     """When `holdfast backup verify` last succeeded; 0 if it never has."""
+    verification_failed_ms: _builtins.int
+    """When it last failed; 0 if it never has."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupGroup]: ...
     def __init__(
@@ -4168,10 +4171,11 @@ class BackupStatus(_message.Message):
         problem: _builtins.str = ...,
         groups: _abc.Iterable[Global___BackupGroup] | None = ...,
         verified_ms: _builtins.int = ...,
+        verification_failed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url", "verification_failed_ms", b"verification_failed_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,7 +74,7 @@ class ArchivedEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     payload: bytes
 
 
-class Chunk(msgspec.Struct, frozen=True):
+class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
     """The entries ``first`` to ``last`` of a group. Without entries it records a gap: they were trimmed too early."""
 
     first: Index
@@ -85,6 +85,8 @@ class Chunk(msgspec.Struct, frozen=True):
     commit_times: list[tuple[Index, TimeMs]] = []
     """Ascending (index, time) pairs: the leader saw the entries up to the index committed at that time. The last pair
     covers ``last``. A public log is cut by them, since its entries carry no time."""
+    times_unknown_until_ms: TimeMs = 0
+    """Unless 0, the commit times of a public log are estimates, and a cut before this time may be wrong."""
 
     def __post_init__(self) -> None:
         if self.last < self.first or len(self.entries) not in (0, self.last - self.first + 1):

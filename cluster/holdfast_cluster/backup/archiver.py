@@ -35,7 +35,7 @@ from holdfast_cluster.backup.snapshot_sources import SnapshotSource
 from holdfast_cluster.backup.threads import StoreThreads
 from holdfast_cluster.config.config import BackupConfig
 from holdfast_log.node.replica import Replica
-from holdfast_log.types import Entry, LogError
+from holdfast_log.types import PUBLIC_LOG_FIRST, Entry, EntryKind, LogError
 from holdfast_partition_processor.tables.errors import StoreError
 
 logger = logging.getLogger(__name__)
@@ -56,6 +56,8 @@ REPAIR_SECONDS = 600.0
 """Shortest time between two snapshots that replace objects which can't be read back. The next may fare no better."""
 COMMIT_TIMES_MAX = 20_000
 """Commit times held for entries that wait for the store. Beyond this, every second one is dropped."""
+RECENT_COMMITS_MAX = 20_000
+"""Commit times of a public log that are kept after their upload, in case their chunk is lost."""
 FLUSHES_MAX = 64
 UPLOADS_MAX = 4
 """Chunks that a node holds in memory at a time."""
@@ -89,6 +91,8 @@ class Archiver:
         self._newest: Snapshot | None = None
         self._bytes_since_snapshot = 0
         self._commit_times: deque[tuple[int, int]] = deque()  # As in `Chunk`, for the entries not yet archived.
+        self._recent_commits: deque[tuple[int, int]] = deque(maxlen=RECENT_COMMITS_MAX)  # Empty for a partition.
+        self._untimed_index = replica.delivered  # `_commit_times` lacks the real times of the entries up to here.
         self._unprotected_since_ms: int | None = shared.clock_ms()  # Since when a snapshot has been missing.
         self._problems: dict[str, str] = {}  # By task.
         self._flushes: dict[bytes, int] = {}  # By flush id, the entry to wait for.
@@ -112,10 +116,13 @@ class Archiver:
     def note_commits(self) -> None:
         """Record the time at which the entries delivered so far were committed. Call this several times a second."""
         times, index = self._commit_times, self._replica.delivered
+        recent, now_ms = self._recent_commits, self._shared.clock_ms()
+        if self._replica.partition >= PUBLIC_LOG_FIRST and (not recent or index > recent[-1][0]):
+            recent.append((index, now_ms))
         if index > (times[-1][0] if times else self.archived_index):
             if len(times) >= COMMIT_TIMES_MAX:
                 self._commit_times = times = deque(list(times)[::2])
-            times.append((index, self._shared.clock_ms()))
+            times.append((index, now_ms))
 
     # ------------------------------------------------------------ status
 
@@ -289,20 +296,34 @@ class Archiver:
             last = entries[-1].index
             times = list(takewhile(lambda pair: pair[0] < last, self._commit_times))
             times.append(self._commit_times[len(times)])
-            chunk = Chunk(first, last, self._gapless_after, list(map(_archived, entries)), times)
+            unknown_until_ms = 0
+            untimed = [e.index for e in entries if e.index <= self._untimed_index and e.kind is EntryKind.NORMAL]
+            if untimed and (remembered := self._remembered_times(first, last)):
+                times = remembered
+            elif untimed and self._recent_commits:
+                unknown_until_ms = next(time_ms for index, time_ms in times if index >= untimed[-1])
+            chunk = Chunk(first, last, self._gapless_after, list(map(_archived, entries)), times, unknown_until_ms)
         size = await self._shared.threads.run(group.add_chunk, chunk)
         if size is None:
             await self._adopt(group, first)
             return
         if not chunk.entries and first > 1:
             self._shared.gaps += 1
-            logger.warning("backup of %s: entries %d to %d were trimmed before they could be uploaded; a new snapshot "
-                           "closes the gap", self._replica.name, first, trimmed)  # fmt: skip
+            logger.warning("backup of %s: entries %d to %d are not in the archive, and the log no longer has them; "
+                           "a new snapshot closes the gap", self._replica.name, first, trimmed)  # fmt: skip
         self._shared.uploaded_bytes += size
         self._bytes_since_snapshot += size
         self._advance(chunk)
 
+    def _remembered_times(self, first: int, last: int) -> list[tuple[int, int]]:
+        """Return the commit times of these entries of a public log, or nothing if some are older than all it knows."""
+        if not self._recent_commits or first <= self._recent_commits[0][0]:
+            return []
+        later = [pair for pair in self._recent_commits if pair[0] >= first]
+        return later[: 1 + sum(index < last for index, _ in later)]
+
     def _advance(self, chunk: Chunk) -> None:
+        self._untimed_index = max(self._untimed_index, chunk.last)
         self.archived_index, self._gapless_after = chunk.last, chunk.gapless_after
         times = self._commit_times
         if not self.restorable_from_ms and self._unprotected_since_ms is None:
@@ -314,8 +335,8 @@ class Archiver:
     async def _fill_hole(self, group: GroupArchive, first: int) -> bool:
         """Upload the entries from ``first`` to the next stored chunk again, and return whether the log had them all.
 
-        A public log depends on this, since its snapshots replace no entries. The commit times are lost with the chunks.
-        The entries get the earliest possible one, so that no restore lacks a record that was acknowledged in time.
+        A public log depends on this, since its snapshots replace no entries. Entries whose commit times are forgotten
+        get the earliest possible one, so that no restore lacks a record that was acknowledged in time.
         """
         run, is_complete = self._shared.threads.run, True
         end = await run(lambda: next((start for start, _ in group.chunks(first)), first))
@@ -329,7 +350,11 @@ class Archiver:
                 else:
                     entries = await self._read(first, end - 1)
                     last = entries[-1].index
-                    chunk = Chunk(first, last, self._gapless_after, list(map(_archived, entries)), [(last, time_ms)])
+                    times, unknown_until_ms = self._remembered_times(first, last), 0
+                    if not times:
+                        times, unknown_until_ms = [(last, time_ms)], self._shared.clock_ms()
+                    archived = list(map(_archived, entries))
+                    chunk = Chunk(first, last, self._gapless_after, archived, times, unknown_until_ms)
                 if (size := await run(group.add_chunk, chunk)) is None:
                     return False
             self._shared.uploaded_bytes += size

@@ -72,6 +72,8 @@ class ArchivedLog:
         """The last entry that was read."""
         self.passed_until = False
         """Whether `entries_until_cut` has stopped at an entry after the time to restore."""
+        self.has_unknown_times = False
+        """Whether that cut rests on commit times that are estimates."""
         self._group = group
         self._recorded_last = recorded_last
         self._until_ms = until_ms
@@ -104,6 +106,10 @@ class ArchivedLog:
                 if self._until_ms is not None and time_ms > self._until_ms:
                     break
                 last, self.time_ms = max(last, index), max(self.time_ms, time_ms)
+            if self._until_ms is not None and self._until_ms < chunk.times_unknown_until_ms:
+                self.has_unknown_times = chunk.last > self.snapshot.required_index
+            elif last >= chunk.first:  # An entry from before the cut shows that all earlier ones are too.
+                self.has_unknown_times = False
             if included := [entry for entry in entries if entry.index <= last]:
                 yield included
             if last < chunk.last:
@@ -130,7 +136,8 @@ class ArchivedLog:
                 if not chunk.entries:
                     self.problem = (
                         f"the backup of {group_name(group.number)} has a gap: entries {chunk.first} to {chunk.last} "
-                        f"were trimmed before they could be uploaded{self._end_of_gap(chunk)}"
+                        "were never uploaded or were lost from the store, and the log no longer had them"
+                        f"{self._end_of_gap(chunk)}"
                     )
                     return
                 numbered = islice(enumerate(chunk.entries, first), self.index + 1 - first, None)

@@ -6,6 +6,7 @@
     records/verified-<time>      says that a trial restore succeeded at that time
     records/failed-<time>-<from> says that one found bad objects, which spoil the times before <from> and maybe later
                                  ones; it is deleted after the next record, for which everything is read back again
+    records/unverified-<time>    keeps the time of that failure for the status
 
 `recorder` writes a record only after it has read back all that the record names. The status of a backup repeats the
 record, and a restore that ends before it fails. A key starts with the sum of the record's indexes, so that records sort
@@ -33,6 +34,8 @@ _VERIFIED = f"{_FOLDER}/verified-"
 _VERIFIED_KEY = re.compile(rf"{_VERIFIED}[0-9]{{14}}")
 _FAILED = f"{_FOLDER}/failed-"
 _FAILED_KEY = re.compile(rf"{_FAILED}[0-9]{{14}}-[0-9]{{14}}")
+_UNVERIFIED = f"{_FOLDER}/unverified-"
+_UNVERIFIED_KEY = re.compile(rf"{_UNVERIFIED}[0-9]{{14}}")
 _LISTINGS_MAX = 3
 """A running cluster may delete the listed records before they are read, and they are then listed again."""
 
@@ -76,12 +79,18 @@ class Listing(NamedTuple):
     records: list[str]
     verifications: list[str]
     failures: list[str]
-    """The failed verifications."""
+    """The failed verifications that no record has taken into account yet."""
+    failure_times: list[str]
 
     @property
     def verified_ms(self) -> int:
         """The time of the last successful verification, or 0."""
         return int(self.verifications[-1].removeprefix(_VERIFIED)) if self.verifications else 0
+
+    @property
+    def failed_ms(self) -> int:
+        """The time of the last failed verification, or 0."""
+        return int(self.failure_times[-1].removeprefix(_UNVERIFIED)) if self.failure_times else 0
 
     @property
     def spoiled_until_ms(self) -> int:
@@ -90,7 +99,7 @@ class Listing(NamedTuple):
     @property
     def superseded(self) -> list[str]:
         """The keys that can be deleted once a record has taken this listing into account."""
-        return self.failures + self.records[:-RECORDS_KEPT] + self.verifications[:-1]
+        return self.failures + self.records[:-RECORDS_KEPT] + self.verifications[:-1] + self.failure_times[:-1]
 
 
 class Contents(NamedTuple):
@@ -128,7 +137,8 @@ def read_contents(archive: Archive) -> Contents:
 
 def list_records(archive: Archive) -> Listing:
     keys = [key for key, _ in archive.store.objects(_FOLDER)]
-    return Listing(*(list(filter(kind.fullmatch, keys)) for kind in (_RECORD_KEY, _VERIFIED_KEY, _FAILED_KEY)))
+    kinds = (_RECORD_KEY, _VERIFIED_KEY, _FAILED_KEY, _UNVERIFIED_KEY)
+    return Listing(*(list(filter(kind.fullmatch, keys)) for kind in kinds))
 
 
 def newest_record(archive: Archive) -> tuple[Record | None, list[str]]:
@@ -158,5 +168,5 @@ def add_verification(archive: Archive, time_ms: int) -> None:
 
 
 def add_failed_verification(archive: Archive, time_ms: int, spoiled_until_ms: int) -> None:
-    key = f"{_FAILED}{time_ms:014}-{spoiled_until_ms:014}"
-    archive.store.create(key, seal(key, b""))
+    for key in (f"{_FAILED}{time_ms:014}-{spoiled_until_ms:014}", f"{_UNVERIFIED}{time_ms:014}"):
+        archive.store.create(key, seal(key, b""))

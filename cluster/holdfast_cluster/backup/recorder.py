@@ -127,7 +127,7 @@ class Recorder:
         """``ask`` returns the answers of this node and of the others that respond in time."""
         self.record: Record | None = None
         """The newest record that this node has written, read or heard of."""
-        self.verified_ms = 0
+        self.verified_ms = self.verification_failed_ms = 0
         self.period_seconds = max(PERIOD_SECONDS_MIN, UPLOADS_PER_ROUND * shared.config.interval_ms / 1_000)
         self._node = node
         self._manifest = manifest
@@ -271,7 +271,7 @@ class Recorder:
         """Learn of verifications. After a failed one, nothing that was read back before counts."""
         self._listing_due = asyncio.get_running_loop().time() + LISTING_SECONDS
         listing = await self._shared.threads.run(list_records, archive)
-        self.verified_ms = listing.verified_ms
+        self.verified_ms, self.verification_failed_ms = listing.verified_ms, listing.failed_ms
         if set(listing.failures) - set(self._failed_verifications):
             for read_back in self._read_backs.values():
                 read_back.forget()

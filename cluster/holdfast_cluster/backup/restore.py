@@ -74,6 +74,8 @@ class RestoredGroup:
     snapshot_ms: int
     waits_for: int | None = None
     """The partition whose restored log lacks something on which this partition's next entry depends."""
+    has_unknown_times: bool = False
+    """Whether a public log was cut among records whose times are unknown, and so may have too many or too few."""
 
 
 @dataclass
@@ -133,6 +135,7 @@ class _Restore:
         self._result = Restored(damaged=list(self._contents.damaged))
         self._candidates: dict[int, list[SnapshotId]] = {}  # By group, the snapshots still to be tried; newest last.
         self._earliest_ms = 0  # The time of the oldest snapshot that every group has.
+        self._earlier_ends: dict[int, GroupEnd] = {}  # Where public logs would end with an older snapshot.
 
     async def run(self) -> Restored:
         self._list_snapshots()
@@ -285,8 +288,29 @@ class _Restore:
             wal.append(group, entries)
             index = entries[-1].index
             self._progress(f"log {number}: restored up to entry {index:,}")
-        self._result.groups.append(RestoredGroup(group, index, log.time_ms, log.snapshot_id.time_ms))
+        if log.lacks_required_entries and (older := self._read_from_older_snapshot(group, log)):
+            if (older.snapshot_id.applied_index, older.index) == (log.snapshot_id.applied_index, log.index):
+                log = older  # It has the entries that were just written.
+            else:
+                self._earlier_ends[group] = self._end(group, older, older.index)
+        self._result.groups.append(
+            RestoredGroup(group, index, log.time_ms, log.snapshot_id.time_ms, has_unknown_times=log.has_unknown_times)
+        )
         return self._end(group, log, log.index, passed_until=log.passed_until)
+
+    def _read_from_older_snapshot(self, group: int, log: ArchivedLog) -> ArchivedLog | None:
+        """Read a public log from the newest snapshot that does not need the bad object at which ``log`` has ended."""
+        candidates, older = self._candidates[group], log
+        while older.lacks_required_entries:
+            candidates.pop()
+            if not candidates:
+                return None
+            older = self._load_snapshot(self._archive.group(group), lambda id, snapshot: None)
+            older.problem = log.problem
+            if older.snapshot.required_index <= log.index:
+                for entries in older.entries_until_cut():
+                    self._progress(f"{group_name(group)}: checking an earlier state at entry {entries[-1].index:,}")
+        return older
 
     # ------------------------------------------------------------ completeness
 
@@ -332,7 +356,8 @@ class _Restore:
         reached_ms, missing = self._judge(ends)
         has_remainder = reached_ms >= 0
         if missing and not (self._allow_incomplete and has_remainder):
-            latest_ms = reached_ms if reached_ms >= self._earliest_ms else None
+            possible_ms = self._judge(ends | self._earlier_ends).until_ms
+            latest_ms = possible_ms if possible_ms >= self._earliest_ms else None
             raise NotRestorable([*self._result.damaged, *missing], latest_ms, has_remainder=has_remainder)
         self._result.missing = missing
         self._result.reached = {number: end.index for number, end in ends.items()}

@@ -50,9 +50,12 @@ def bad_objects(group: GroupArchive, progress: Callable[[str], None]) -> Iterato
 
 
 def missing_end(group: GroupArchive, archived_index: int) -> str | None:
-    """Return a message if the log ends before the entry that its leader has uploaded. Raises BackupError."""
+    """Return a message if the log does not reach the entry that its leader has uploaded. Raises StoreUnavailable."""
     snapshots = group.snapshots()
-    start = group.snapshot(snapshots[-1]).chunk_first if snapshots else 1
-    first = max((first for first, _ in group.chunks(start)), default=None)
-    expected = start if first is None else group.chunk(first).last + 1
+    try:
+        start = group.snapshot(snapshots[-1]).chunk_first if snapshots else 1
+        first = max((first for first, _ in group.chunks(start)), default=None)
+        expected = start if first is None else group.chunk(first).last + 1
+    except BadObject as error:
+        return str(error)
     return str(group.archive.bad(group.chunk_key(expected), "is missing")) if expected <= archived_index else None

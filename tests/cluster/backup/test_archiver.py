@@ -192,7 +192,7 @@ async def test_snapshots_follow_their_interval_and_expired_ones_are_no_longer_of
             leader.now_ms += 2 * HOUR_MS
             await leader.flush()
             await until(lambda: archiver.snapshots[-1].applied_index == leader.delivered)
-        await until(lambda: len(archiver.snapshots) == 3)
+        await until(lambda: len(archiver.snapshots) == len(leader.snapshots()) == 3)
         assert (leader.snapshots(), archiver.restorable_from_ms) == ([3, 4, 5], leader.group.snapshots()[0].time_ms)
 
 

@@ -33,7 +33,7 @@ def test_the_record_that_reaches_furthest_counts_whatever_its_clock_and_an_older
 
 def test_records_are_listed_again_if_they_vanish_before_they_are_read(archive, monkeypatch):
     record = add(archive, 2)
-    listings = iter([r.Listing(["records/deleted"], [], []), r.list_records(archive)])
+    listings = iter([r.Listing(["records/deleted"], [], [], []), r.list_records(archive)])
     monkeypatch.setattr(r, "list_records", lambda archive: next(listings))
     assert r.newest_record(archive) == (record, [])
 

@@ -1,5 +1,6 @@
 """A running cluster replaces lost objects, and stops offering the times that it can't make restorable again."""
 
+import json
 import shutil
 
 import pytest
@@ -103,3 +104,46 @@ async def test_times_before_an_old_object_that_verify_misses_are_no_longer_offer
         shutil.move(old, site.directory)
         assert (await site.run("backup", "verify", "--all", *address(node))).exit_code == 1
         assert await offered_from(node) == format_time(archiver.snapshots[-1].time_ms)
+
+
+@pytest.mark.parametrize("group", ["partition-0", "log-0"])
+async def test_a_damaged_newest_chunk_that_verify_finds_fails_the_backup_until_it_is_deleted(site, group):
+    async with site.node() as node:
+        await write_three_chunks(node)
+        assert (await site.run("backup", "verify", *address(node))).exit_code == 0
+        damaged = site.objects("log", group)[-1]
+        damaged.write_bytes(b"damaged")
+        assert (await site.run("backup", "verify", *address(node))).exit_code == 1
+        assert damaged.name in (await node.backup_admin.status()).problem
+        damaged.unlink()
+        await flush(node)
+        assert await is_restorable(site)
+        await until(lambda: not list(site.directory.glob("backups/*/records/failed-*")))
+        await flush(node)
+        assert "FAILED at" in (await site.run("backup", "status", *address(node))).output
+        assert (await site.run("backup", "verify", *address(node))).exit_code == 0
+        await flush(node)
+        assert "FAILED at" not in (await site.run("backup", "status", *address(node))).output
+
+
+async def restored_log(site, time):
+    result = await site.restore("--dry-run", "--json", "--until", time)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)["groups"][-1]
+
+
+@pytest.mark.parametrize("lost", [-2, -1])
+async def test_records_that_are_uploaded_again_keep_their_times_or_the_restore_says_so(site, lost):
+    async with site.node() as node:
+        times = await write_three_chunks(node)
+        around = times[lost - 1], times[lost]
+        before = [await restored_log(site, time) for time in around]
+        chunk = site.objects("log", "log-0")[lost]
+        chunk.unlink()
+        await flush(node)
+        assert [await restored_log(site, time) for time in around] == before
+    chunk.unlink()
+    async with site.node() as node:  # It has no memory of the times.
+        latest = await flush(node)
+    assert "times of some records are unknown" in (await site.restore("--dry-run", "--until", around[0])).output
+    assert not (await restored_log(site, latest))["has_unknown_times"]

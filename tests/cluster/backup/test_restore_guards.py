@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from holdfast_cluster.backup import restore as restoring
-from holdfast_cluster.backup.archive import ArchivedEntry, Chunk
+from holdfast_cluster.backup.archive import ArchivedEntry, Chunk, Snapshot, SnapshotId
 from holdfast_cluster.backup.object_store import BackupError, BadObject
 from holdfast_cluster.backup.record import Chain, Record, RecordedGroup, add_record
 from holdfast_cluster.backup.restore import NotRestorable
@@ -235,6 +235,22 @@ async def test_a_public_log_that_lacks_what_its_snapshot_needs_has_no_restorable
     assert refused.value.latest_ms is None
     with pytest.raises(NotRestorable):
         await archive.restore(time_of(2), allow_incomplete=True)
+
+
+@pytest.mark.parametrize("trimmed", [0, 1])
+async def test_a_snapshot_after_a_bad_chunk_of_a_public_log_hides_no_earlier_time(archive, trimmed):
+    for partition in (0, 1):
+        archive.add_entries(partition, 1, *(c.PutDocument("name", b"") for _ in range(5)))
+    archive.add_entries(LOG, 1, b"a", b"b")
+    archive.damage(archive.add_entries(LOG, 3, b"c"))
+    archive.add_entries(LOG, 4, b"d")
+    archive.add_snapshot(LOG, 0)
+    archive.group(LOG).add_snapshot(SnapshotId(trimmed, time_of(5), "1" * 16), Snapshot(1, required_index=4))
+    with pytest.raises(NotRestorable, match="is truncated") as refused:
+        await archive.restore()
+    assert refused.value.latest_ms == time_of(2)
+    await (archive.restore(time_of(2)) if trimmed else archive.restore(allow_incomplete=True))
+    assert payloads(archive) == [(1, b"a"), (2, b"b")]
 
 
 async def test_a_public_log_has_no_time_before_its_first_snapshot_if_that_is_trimmed(archive):

@@ -121,6 +121,7 @@ class BackupAdmin:
             restorable_until_ms=newest.restorable_until_ms,
             lag_ms=max(newest.lag_ms, *(group.lag_ms for group in groups)),
             verified_ms=max(report.verified_ms for report in reports),
+            verification_failed_ms=max(report.verification_failed_ms for report in reports),
         )
         # The retention may have deleted snapshots since the record was written.
         oldest_ms = max(group.oldest_snapshot_ms for group in groups)
@@ -202,6 +203,7 @@ class BackupAdmin:
             restorable_until_ms=0 if recorder.record is None else recorder.record.time_ms,
             lag_ms=recorder.lag_ms,
             verified_ms=recorder.verified_ms,
+            verification_failed_ms=recorder.verification_failed_ms,
             problem=recorder.problem,
         ).SerializeToString()
 

@@ -155,16 +155,17 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         url = found.url
     with reporting_errors(), Progress() as progress:
         archive = find_archive(url)
-        problems += filter(None, (missing_end(archive.group(group.number), group.archived_index) for group in live))
-        if every_object:
-            groups = map(archive.group, read_contents(archive).groups)
-            for damage in (each for group in groups for each in bad_objects(group, progress.show)):
-                problems.append(damage.message)
-                spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
         try:
+            with reporting_errors():
+                ends = (missing_end(archive.group(group.number), group.archived_index) for group in live)
+                problems += filter(None, ends)
+                for number in read_contents(archive).groups if every_object else ():
+                    for damage in bad_objects(archive.group(number), progress.show):
+                        problems.append(damage.message)
+                        spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
             restored = try_out(archive, None, progress.show)
         except CommandFailed as failure:
-            if not isinstance(failure.__cause__, StoreUnavailable | OSError):
+            if problems or not isinstance(failure.__cause__, StoreUnavailable | OSError):
                 note_failure()
             raise CommandFailed(
                 "\n".join([*(p for p in problems if p not in failure.message), failure.message])
@@ -261,8 +262,11 @@ def _print_status(found: admin_pb2.BackupStatus) -> None:
         if (found.restorable_from_ms + 999) // 1_000 > found.restorable_until_ms // 1_000:
             restorable = "the latest state"
         if found.oldest_snapshot_ms and found.oldest_snapshot_ms != found.restorable_from_ms:
-            earlier = f"from {_time(found.oldest_snapshot_ms + 999)}, except in gaps"
+            earlier = f"not checked, back to {_time(found.oldest_snapshot_ms + 999)}; any of these times may be lost"
     verified = _time(found.verified_ms) if found.verified_ms else "never; run `holdfast backup verify`"
+    if found.verification_failed_ms > found.verified_ms:
+        success = f"last success {verified}" if found.verified_ms else "no success yet"
+        verified = f"FAILED at {_time(found.verification_failed_ms)}; {success}"
     fields = [("archive", found.url), ("restorable", restorable), ("earlier", earlier), ("last record", recorded)]
     print_fields([*fields, ("lag", format_span(found.lag_ms)), ("verified", verified)])
     rows = [

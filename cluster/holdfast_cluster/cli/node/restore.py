@@ -187,6 +187,12 @@ def print_groups(restored: Restored) -> None:
         for group in restored.groups
     ]
     print_table(["group", "last entry>", "as of", "note"], rows, empty="no groups")
+    for group in restored.groups:
+        if group.has_unknown_times:
+            click.echo(
+                f"INEXACT: the times of some records are unknown, so {group_name(group.number)} may have records from "
+                "after the requested time, or lack some from before it"
+            )
     for line in restored.missing:
         click.echo(printable(f"INCOMPLETE: {line}"))
     if restored.complete_until_ms:

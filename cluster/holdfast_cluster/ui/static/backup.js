@@ -13,7 +13,7 @@ export default function backup({ load }) {
 		every: 3000,
 		polls: true,
 		load: api.backup,
-		view({ enabled, url, problem, lag_ms, restorable_from_ms: from, restorable_until_ms: until, oldest_snapshot_ms: oldest, verified_ms: verified, groups }) {
+		view({ enabled, url, problem, lag_ms, restorable_from_ms: from, restorable_until_ms: until, oldest_snapshot_ms: oldest, verified_ms: verified, verification_failed_ms: failed, groups }) {
 			if (!enabled) return [head("Backup"), empty("This cluster has no backup", richText("Set `backup.url` on every node to turn the continuous backup on."))];
 			return [
 				head("Backup", h("span.grow"), actionButton("operate", "Back up now…", () => flush().then(load))),
@@ -29,6 +29,7 @@ export default function backup({ load }) {
 					!problem && oldest > 0 && oldest < from && ["With gaps", `from ${moment(oldest + 999)}`],
 					["Lag", duration(lag_ms)],
 					["Last verified", verified > 0 ? moment(verified) : quiet("never")],
+					failed > verified && ["Verification failed", moment(failed)],
 					["To prove that a restore works", copy("holdfast backup verify")]
 				]),
 				part("Partitions and logs", grid(["Name", "Uploaded by", "#Last entry", "#Lag", "Newest snapshot", "Problem"], groups.map(groupRow)))

@@ -225,3 +225,20 @@ def test_spare_file_handles_let_the_wal_create_segments_when_all_others_are_used
         for handle in taken:
             os.close(handle)
         disk.close(lock)
+
+
+def test_a_parent_that_another_process_creates_meanwhile_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mkdir = os.mkdir
+
+    def lose_the_race(path: str) -> None:
+        mkdir(path)
+        mkdir(path)
+
+    (tmp_path / "file").touch()
+    with pytest.raises(FileExistsError):
+        FileDisk().make_directory(str(tmp_path / "file" / "a"))
+    monkeypatch.setattr(os, "mkdir", lose_the_race)
+    FileDisk().make_directory(str(tmp_path / "shared" / "a"))
+    assert (tmp_path / "shared" / "a").is_dir()

@@ -101,7 +101,9 @@ def test_under_fail_the_second_exhaustion_ends_the_invocation() -> None:
     partition.fail(c.Unwind())
     assert (partition.row().status, partition.row().retry_count) == (Status.INVOKED, 0)
     partition.fail(c.Unwind())
-    assert partition.row().failure == BROKEN
+    failure = partition.row().failure
+    assert failure.code == BROKEN.code
+    assert failure.message == f"{BROKEN.message}; and its handler could not finish, so its work may not be undone"
 
 
 def test_a_handler_that_reports_a_plain_cancellation_fails_with_the_cause() -> None:

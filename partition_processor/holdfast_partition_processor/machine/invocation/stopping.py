@@ -85,8 +85,10 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
     """Complete a stopped invocation whose handler can't go on, and cancel the calls that it still awaits."""
     assert update.row.stop is not None
     cause = update.row.stop.cause
-    if last.failure.message != cause.message and update.row.has_reached_app:
-        cause = replace(cause, message=f"{cause.message}; and its handler could not finish: {last.failure.message}")
+    if update.row.has_reached_app:
+        message = f"{cause.message}; and its handler could not finish, so its work may not be undone"
+        reason = "" if last.failure.message == cause.message else f": {last.failure.message}"
+        cause = replace(cause, message=message + reason)
     for _, callee in pending_calls(context.storage, update.id):
         context.send(Cancel(callee))
     update.row = replace(update.row, last_failure=last)

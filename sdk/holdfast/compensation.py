@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 
+_STEP_MAY_ACT = "a repeated cancellation ended the wait for a running step, which may still act after its undo"
+
 
 class Saga:
     """The context manager that `saga` returns. Use ``async with``, or a plain ``with`` in a ``def`` handler."""
@@ -64,6 +66,7 @@ class Saga:
         self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
         self._block = SagaBlock(None)
         self._interruption: Cancelled | None = None  # The invocation's cancellation, if it came while the saga waited.
+        self._has_left_steps = False  # A repeated cancellation has ended the wait for a step.
         self._handler: HandlerContext | None = None  # None in a unit test that calls a handler with its own context.
 
     @overload
@@ -76,6 +79,7 @@ class Saga:
         start: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
         name = describe(action.definition.function if isinstance(action, Handler) else action)
         self._registered.append((name, partial(start, action, *args, **kwargs)))
+        self._block.has_undos = True
 
     def _enter(self) -> None:
         invocation = current()[0]
@@ -84,8 +88,14 @@ class Saga:
             self._handler = cast("HandlerContext | None", invocation.active_attempt.context)
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
-        self._block = SagaBlock(SAGA_BLOCK.get())
+        self._block = SagaBlock(SAGA_BLOCK.get(), has_undos=bool(self._registered))
         SAGA_BLOCK.set(self._block)
+        if self._handler is not None:
+            _, runner, open_calls = self._handler.saga_parts()
+            self._block.task = runner.task_serial
+            if open_calls.sagas is None:
+                open_calls.sagas = []
+            open_calls.sagas.append(self._block)
 
     def _exit(self, error: BaseException | None) -> Iterator[Future[Any]]:
         """Leave the block, and undo it if it has failed. Yield each future to wait for.
@@ -95,6 +105,7 @@ class Saga:
         STARTED_STEPS.set(self._outer_steps)
         SAGA_BLOCK.set(self._block.outer)
         self._hand_steps_outwards()
+        self._block.is_leaving = True
         try:
             if error is None:
                 return
@@ -116,7 +127,11 @@ class Saga:
             yield from self._compensate()
         finally:
             self._block.is_open = False
+            if self._handler is not None and self._block in (sagas := self._handler.saga_parts()[2].sagas or []):
+                sagas.remove(self._block)
         interruption, self._interruption = self._interruption, None
+        if self._has_left_steps:
+            self._report_left_steps(error, interruption)
         cancels = journal.cancels - journal.cancel_requested
         self._raise_failures(error, journal.rules, journal.cancellation() if journal.cancels else None)
         is_final = _is_final(error, journal.rules)
@@ -131,6 +146,15 @@ class Saga:
     def _hand_steps_outwards(self) -> None:
         if self._outer_steps is not None:
             self._outer_steps += self._started_steps
+
+    def _report_left_steps(self, *errors: BaseException | None) -> None:
+        """Extend the cancellation's message. Another error in its place would get past ``except Cancelled``."""
+        self._has_left_steps = False
+        self._context.log.warning(_STEP_MAY_ACT)
+        for error in errors:
+            if isinstance(error, Cancelled) and _STEP_MAY_ACT not in error.message:
+                error.message = f"{error.message}; {_STEP_MAY_ACT}"
+                error.args = (error.message, *error.args[1:])
 
     def _raise_failures(self, error: BaseException, rules: int, cancellation: Cancelled | None = None) -> None:
         """Raise TerminalError if a compensation failed, because that needs a person's attention."""
@@ -203,7 +227,8 @@ class Saga:
     def _until_done_or_cancelled(self, future: Future[Any] | None, cancels_max: int) -> Iterator[Future[Any]]:
         while future is not None and not future.done():
             yield future
-            if self._context.saga_parts()[0].cancels > cancels_max:
+            if self._context.saga_parts()[0].cancels > cancels_max and not future.done():
+                self._has_left_steps = True
                 future.cancel()
 
     def _compensate(self) -> Iterator[Future[Any]]:

@@ -34,6 +34,11 @@ class SagaBlock(msgspec.Struct, eq=False):
 
     outer: SagaBlock | None
     is_open: bool = True
+    task: int = 0
+    """The `DurableTask.serial` of the task that entered it."""
+    has_undos: bool = False
+    is_leaving: bool = False
+    """Whether its body has ended. It stays open while it is undone."""
 
     def is_within(self, block: SagaBlock) -> bool:
         return self is block or (self.outer is not None and self.outer.is_within(block))
@@ -112,6 +117,8 @@ class OpenCalls(msgspec.Struct, eq=False):
     _journal: Journal
     _invocation: Invocation
     calls: dict[OpenCall, None] = {}  # msgspec gives each instance its own
+    sagas: list[SagaBlock] | None = None
+    """The open blocks of all tasks; None until the handler enters a saga."""
 
     def add(self, call: OpenCall) -> None:
         self.calls[call] = None

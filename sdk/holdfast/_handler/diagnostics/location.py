@@ -6,7 +6,9 @@ installed as a package can't be distinguished from a library; then the innermost
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import linecache
 import sys
 import sysconfig
 from collections.abc import Coroutine, Iterable, Iterator
@@ -159,3 +161,24 @@ def _first(frames: Iterable[FrameType]) -> FrameType | None:
 
 def _text(frame: FrameType) -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}, in {frame.f_code.co_name}"
+
+
+def is_in_finally(error: BaseException) -> bool:
+    """Return whether the error that is being handled is in a ``finally`` block, rather than caught by ``except``.
+
+    Only the source tells them apart, so the answer is False without it.
+    """
+    if error.__traceback__ is None:
+        return False
+    frame = error.__traceback__.tb_frame
+    try:
+        tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+    except SyntaxError:  # The file has changed since it was imported.
+        return False
+    is_inside = False
+    for node in ast.walk(tree):  # Inner statements come later.
+        if isinstance(node, ast.Try | ast.TryStar):
+            for part in (*node.handlers, *node.finalbody):
+                if part.lineno <= frame.f_lineno <= (part.end_lineno or part.lineno):
+                    is_inside = not isinstance(part, ast.ExceptHandler)
+    return is_inside

@@ -182,7 +182,9 @@ class AsyncRunner:
         if self._loop.paused:
             self._ending = outcome
             return False
-        if journal.failure is None and (calls.calls or journal.cancels or outcome.error is not None):
+        if journal.failure is None and (
+            calls.calls or journal.cancels or outcome.error is not None or calls.sagas is not None
+        ):
             if journal.rules >= TASK_RULES and is_retried(outcome, journal) and journal.cancel_pending:
                 outcome = as_cancelled(outcome, journal)
                 self._awaits_cancel = True
@@ -199,7 +201,10 @@ class AsyncRunner:
             is_cancelled = journal.cancels > journal.cancel_requested
             if self._awaits_cancel and journal.cancel_pending:
                 return False
-            has_work = is_cancelled and not self.cancellation.cancel_leftovers()
+            if is_cancelled:
+                has_work = not self.cancellation.cancel_leftovers()
+            else:
+                has_work = bool(self._calls.sagas or self._cancellation) and not self.cancellation.end_sagas()
             if has_work and (self._loop.paused or journal.notifications or not self._is_stuck()):
                 return False
         self._calls.abandon_all()

@@ -6,6 +6,8 @@ created it as long as that lives. What ``asyncio.shield`` protects is awaited wi
 
 A repeated cancellation also reaches the tasks that are still handling an earlier one. Once the main task has ended, it
 cancels all that are left with a plain CancelledError, which ``except Exception`` does not catch.
+
+The tasks that outlive a handler that was not cancelled are dropped, unless one is in a saga with undos.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from holdfast._handler.open_calls import SAGA_BLOCK, OpenCall, OpenCalls, SagaBl
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, cancel_task
+from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.asyncio_internals import awaited_future, gathered_futures
+
+logger = SdkLogger()
 
 
 class TaskCancellation:
@@ -33,6 +38,8 @@ class TaskCancellation:
         self._cancelled_through = 0  # All live tasks up to this serial have received a cancellation.
         # By id, what a shield has protected since the latest cancellation. That outlasts the shield's own future.
         self._shielded: dict[int, asyncio.Future[Any]] = {}
+        self._saga_tasks: set[int] = set()  # The serials of the tasks that `end_sagas` waits for.
+        self._stopped: set[int] = set()  # The serials of the tasks that it has cancelled.
 
     def deliver(self, main: DurableTask[Any]) -> None:
         """Deliver the cancel signal that the journal has just taken."""
@@ -83,6 +90,39 @@ class TaskCancellation:
             future.remove_done_callback(_keep_awaited)
             future.add_done_callback(_keep_awaited)
         return not work and not self._loop.newest_serial
+
+    def end_sagas(self) -> bool:
+        """Undo the sagas that outlive the main task. Return whether their tasks have ended.
+
+        The other tasks are cancelled too, or they would go on working meanwhile. A task that is undoing a block would
+        not notice a cancellation, so it is cancelled afterwards.
+        """
+        sagas = self._calls.sagas or ()
+        while not self._loop.paused:
+            tasks = self._loop.live_tasks()
+            for block in sagas:
+                if block.has_undos and block.task in tasks and block.task not in self._saga_tasks:
+                    self._saga_tasks.add(block.task)
+                    tasks[block.task].add_done_callback(self._report_failure)
+            if self._saga_tasks.isdisjoint(tasks):
+                return True
+            exempt = self._stopped | {block.task for block in sagas if block.is_leaving}
+            due = [task for task in self._orphans(tasks, tasks) if not task.is_cancelled and task.serial not in exempt]
+            if not due:
+                break
+            for task in due:
+                if not task.is_cancelled:  # An earlier one may have passed it on.
+                    self._stopped.add(task.serial)
+                    task.cancel()
+            self._loop.run()
+        return False
+
+    def _report_failure(self, task: asyncio.Future[Any]) -> None:
+        """Log the error of a task that has outlived the handler, since it may name an undo that failed."""
+        invocation = self._loop.invocation
+        if not task.cancelled() and (error := task.exception()) is not None and not invocation.replaying:
+            extra = {"holdfast": (invocation, True)}
+            logger.error("%s has ended, and a saga that it left failed: %s", invocation.path, error, extra=extra)
 
     def cancel_block(self, block: SagaBlock) -> list[DurableTask[Any]]:
         """Cancel the tasks that began in a saga's block, and return those that live. Call it again when one has ended.

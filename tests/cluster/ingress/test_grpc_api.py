@@ -234,4 +234,4 @@ async def test_stopping_ends_streams_when_they_are_answered(site: Site) -> None:
 
 
 def test_every_refusal_has_a_status() -> None:
-    assert set(STATUS) == {400, 401, 403, 404, 409, 413, 422, 429, 470, 503}
+    assert set(STATUS) == {400, 401, 403, 404, 409, 412, 413, 422, 429, 470, 503}

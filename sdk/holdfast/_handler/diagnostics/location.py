@@ -178,7 +178,8 @@ def is_in_finally(error: BaseException) -> bool:
     is_inside = False
     for node in ast.walk(tree):  # Inner statements come later.
         if isinstance(node, ast.Try | ast.TryStar):
-            for part in (*node.handlers, *node.finalbody):
+            parts: list[ast.ExceptHandler | ast.stmt] = [*node.handlers, *node.finalbody]
+            for part in parts:
                 if part.lineno <= frame.f_lineno <= (part.end_lineno or part.lineno):
                     is_inside = not isinstance(part, ast.ExceptHandler)
     return is_inside

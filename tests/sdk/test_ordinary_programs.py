@@ -38,7 +38,7 @@ from holdfast import (
 from holdfast._client.request import headers_for
 from holdfast._handler import threads
 from holdfast._handler.clock import NodeClock
-from holdfast._handler.threads import WorkerThreads
+from holdfast._handler.threads import Job, WorkerThreads
 from holdfast._values.wire import format_error, to_failure
 from holdfast.logging import replaying
 from holdfast.retry_policy import wait_ms
@@ -130,8 +130,8 @@ async def test_exception_in_one_thread_callback_does_not_block_the_others() -> N
     reported: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: reported.append(context))
     workers, ended = WorkerThreads(loop, "test", 4), loop.create_future()
-    workers.submit(lambda job: None, lambda: {}["missing"], raise_no_stock)
-    workers.submit(lambda job: time.sleep(0.05), lambda: ended.set_result(None), raise_no_stock)
+    workers.submit(Job(raise_no_stock), lambda job: None, lambda: {}["missing"])
+    workers.submit(Job(raise_no_stock), lambda job: time.sleep(0.05), lambda: ended.set_result(None))
     time.sleep(0.2)  # noqa: ASYNC251 - so that both callbacks are in one batch
     await asyncio.wait_for(ended, 10)
     workers.close()
@@ -190,9 +190,11 @@ async def test_exhausted_thread_pool_logs_the_functions_that_hold_it(
         go.wait(20)
 
     workers, quick = WorkerThreads(asyncio.get_running_loop(), "steps", 2), asyncio.Event()
-    jobs = [workers.submit(lambda job: hang(), lambda: None, hang) for _ in range(2)]
-    jobs[0].abandoned = True
-    workers.submit(lambda job: None, quick.set, time.time)
+    jobs = [Job(hang), Job(hang)]
+    for job in jobs:
+        workers.submit(job, lambda _: hang(), lambda: None)
+    jobs[0].abandon()
+    workers.submit(Job(time.time), lambda _: None, quick.set)
     while not caplog.records:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     text = caplog.records[0].getMessage()

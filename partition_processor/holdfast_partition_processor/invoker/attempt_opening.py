@@ -175,13 +175,7 @@ class Opener:
 @lru_cache(maxsize=4_096)
 def _handler_fields(service: str, handler: str, max_attempts: int, on_max_attempts: str, step_reports: bool) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
-    opening = ep.Open(
-        service=service,
-        handler=handler,
-        protocol_version=PROTOCOL_VERSION,
-        features=FEATURES,
-        step_reports=step_reports,
-    )
+    opening = ep.Open(service=service, handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=step_reports)
     if on_max_attempts != "pause":
         opening.max_attempts = max_attempts
         opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL
@@ -204,6 +198,7 @@ def _latest_progress(records: Iterable[tuple[bytes, StepRecord]]) -> Iterable[ep
 
 def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, now_ms: int) -> ep.Open:
     opening = ep.Open()  # Setting the fields one by one is cheaper than passing them.
+    opening.features = FEATURES
     opening.attempt = row.attempt
     opening.invocation_id = text_id
     opening.created_at_ms = row.created_ms

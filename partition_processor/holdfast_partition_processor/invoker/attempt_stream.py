@@ -51,7 +51,8 @@ class AttemptStream:
     @property
     def isolates_suspects(self) -> bool:
         """Whether the app reports what a crash is to be blamed on. Over HTTP an earlier SDK can't be told apart."""
-        return True
+        session = self.session
+        return session is None or session.peer.isolates_suspects
 
     def prepare(self, row: Invocation, text_id: str, key: str, trace: TraceContext | None, node_traces: bool) -> None:
         """Set what precedes the first frames."""
@@ -118,10 +119,6 @@ class InSession(AttemptStream):
     @property
     def session(self) -> Session:
         return self.wire.session
-
-    @property
-    def isolates_suspects(self) -> bool:
-        return self.wire.session.peer.isolates_suspects
 
 
 class OverHttp(AttemptStream):

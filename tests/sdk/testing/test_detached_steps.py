@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
-from holdfast._handler.steps import emitted_items
+from holdfast._handler.steps import emitted_items, items
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
@@ -246,7 +246,7 @@ async def test_cut_sessions_do_not_use_up_the_attempts_of_a_long_step() -> None:
 )
 async def test_readers_get_each_item_of_the_step_once(changed, executions, monkeypatch) -> None:
     for name, value in changed.items():
-        monkeypatch.setattr(emitted_items, name, value)
+        monkeypatch.setattr(items if name == "RESENT_BYTES_MAX" else emitted_items, name, value)
     gate, detached, adopted = Gate(), asyncio.Event(), asyncio.Event()
 
     async def tell() -> str:

@@ -9,8 +9,9 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
+from holdfast._handler.task_random import MARKER
 from tests.system.oracle.recording import Recording, Row, record
-from tests.system.releases import SECOND, environment_of
+from tests.system.releases import PREVIOUS, environment_of
 
 PROGRAMS = 40
 """Number of programs for each seed."""
@@ -20,8 +21,12 @@ RANDOM_TEXTS = {
     "TIME": re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\b\d{13}\b"),
 }
 RANDOM_COLUMNS = ("partition", "partition_key")
-ENCODED_COLUMNS = ("raw", "value", "completion_success_value")
-"""Hexadecimal columns, which hide random texts. Other columns of their rows hold the same values decoded."""
+ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
+"""Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
+NEW_COLUMNS = ("cancelled_at", "unread_signals")
+"""Columns that the previous release lacks."""
+NEW_WARNING = "ends without the result of its call"
+"""The previous release leaves a call running without a message."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
 CONCURRENT = re.compile(r'"(together|in_any_order)"')
 """Matches the input of a program whose branches race for the positions in its journal."""
@@ -29,13 +34,12 @@ BEGINS_A_CALL = re.compile(r'"begin"')
 """Matches the input of a program that starts a call and awaits it only at its end."""
 POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
 """Matches the columns and fields that depend on the order of a journal's commands."""
+COMPLETION_ID = re.compile(r"completion_?id", re.IGNORECASE)
 DIFFERENCES_SHOWN_MAX = 5
 
 
 def compare_releases(directory: Path, seeds: range) -> list[str]:
-    previous = environment_of(SECOND, directory)
-    # Without this setting, that release runs short calls on a second path, which stores them in another way.
-    before = record(directory / "before", previous, seeds, PROGRAMS, "--set", "invoker.blocks=false")
+    before = record(directory / "before", environment_of(PREVIOUS, directory), seeds, PROGRAMS)
     return differences(before, record(directory / "after", {}, seeds, PROGRAMS))
 
 
@@ -74,17 +78,18 @@ def _documents(recording: Recording) -> Counter[str]:
 
 def _invocation_document(tables: dict[str, list[Row]]) -> str:
     stable = {table: [_stable(row) for row in rows] for table, rows in tables.items()}
-    _allow_retries_in_place(stable)
+    stable["sys_logs"] = [row for row in stable.get("sys_logs", ()) if NEW_WARNING not in row["text"]]
     journal = stable.pop("sys_journal")
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
-    unread = _pop_clock_notifications(journal)
+    markers, notifications = _pop_task_markers(journal)
+    unread = markers + notifications + _pop_clock_notifications(journal)
     if BEGINS_A_CALL.search(title) and stable["sys_invocation"][0].get("completion_result") == "failure":
         unread += _pop_call_results(journal)
     for table in ("sys_invocation", "sys_invocation_status"):
         stable[table][0]["journal_size"] -= unread
+        stable[table][0]["journal_commands_size"] -= markers
     if CONCURRENT.search(title):
-        _allow_more_recorded_failures(stable)
         journal = sorted((_without_positions(entry) for entry in journal), key=json.dumps)
     # Commands keep their order. A notification is stored when it arrives, so its place among them varies.
     lines = [json.dumps(entry) for entry in journal if entry["entry_type"].startswith("Command")]
@@ -94,21 +99,29 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     return "\n".join([title, *lines])
 
 
-def _allow_retries_in_place(tables: dict[str, list[Row]]) -> None:
-    """An intended difference: a failed step is retried within its attempt, which the previous release ended.
+def _pop_task_markers(journal: list[Row]) -> tuple[int, int]:
+    """An intended difference: a task that draws its own random values says so in the journal.
 
-    Each failure must still be recorded, and all other attempts must still be counted alike."""
-    for event in (row["event_json"] for row in tables.get("sys_journal_events", ())):
-        if event["ty"] == "TransientError" and event["then"] in ("backing-off", "running"):
-            tables["sys_invocation"][0]["attempt"] -= event.pop("then") == "backing-off"
-            del event["attempt"]
+    Remove these markers and their notifications, renumber the other completions, and return the two counts."""
+    markers = [entry for entry in journal if f"patched {MARKER}" in (entry["name"] or "")]
+    ids = [entry["entry_json"]["Command"]["Sleep"]["completion_id"] for entry in markers]
+    notifications = [{"Notification": {"Completion": {"Sleep": {"completion_id": each}}}} for each in ids]
+    size = len(journal)
+    journal[:] = [
+        _renumbered(entry, ids)
+        for entry in journal
+        if entry not in markers and entry["entry_json"] not in notifications
+    ]
+    return len(markers), size - len(markers) - len(journal)
 
 
-def _allow_more_recorded_failures(tables: dict[str, list[Row]]) -> None:
-    """An intended difference: each failure of a step is recorded. The previous release omits some in a handler with
-    concurrent branches, depending on timing, so the failures of such a handler can't be compared."""
-    events = tables.get("sys_journal_events", [])
-    tables["sys_journal_events"] = [row for row in events if row["event_type"] != "TransientError"]
+def _renumbered(value: Any, removed: list[int]) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: each - sum(gap < each for gap in removed) if COMPLETION_ID.search(name) else _renumbered(each, removed)
+        for name, each in value.items()
+    }
 
 
 def _pop_clock_notifications(journal: list[Row]) -> int:
@@ -138,7 +151,7 @@ def _pop_call_results(journal: list[Row]) -> int:
 
 
 def _stable(row: Row) -> Row:
-    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS}
+    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS + NEW_COLUMNS}
 
 
 def _scrubbed(name: str, value: Any) -> Any:

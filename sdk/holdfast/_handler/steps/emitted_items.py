@@ -14,13 +14,12 @@ logger = SdkLogger()
 
 MEMORY_BYTES_MAX = 4 * 1024 * 1024
 """Further items go to a temporary file that has no name."""
-RESENT_BYTES_MAX = 64 * 1024 * 1024
-"""As much as a stream holds. A step with more is not adopted, but run again."""
 _LENGTH_BYTES = 4
 
 
 class EmittedItems:
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self.is_complete = True
         """Whether all items were kept. Otherwise none is."""
         self._first: list[bytes] = []
@@ -31,7 +30,7 @@ class EmittedItems:
         self._size += len(item) + ITEM_OVERHEAD_BYTES
         if not self.is_complete:
             return
-        if self._size > RESENT_BYTES_MAX:
+        if self._size > self._bytes_max:
             self._give_up()
         elif self._size <= MEMORY_BYTES_MAX:
             self._first.append(item)

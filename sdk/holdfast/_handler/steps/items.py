@@ -2,10 +2,6 @@
 
 A step's items are retained until its result is recorded. An attempt that adopts a detached step can't know which of
 them the node has stored, so it retracts them all and sends them again.
-
-*Items* are values, such as a model's tokens, that clients read from the invocation's stream while it runs. A step is
-*detached* when it outlives its *attempt* (one run of the handler); the next attempt *adopts* it instead of running it
-again.
 """
 
 from __future__ import annotations
@@ -23,6 +19,8 @@ from holdfast._handler.steps.step import Step
 from holdfast.errors import UsageError
 from holdfast.serde import Serde
 
+RESENT_BYTES_MAX = 64 * 1024 * 1024
+"""As much as a stream holds. A step with more is not adopted, but run again."""
 _ADOPTION = Lock()
 """Keeps a step's thread from emitting while the step moves to another attempt."""
 
@@ -51,7 +49,7 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
     with _ADOPTION:
         if invocation.emitted is None:
             invocation.emitted = {}
-        retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems())
+        retained = invocation.emitted.get(step) or invocation.emitted.setdefault(step, EmittedItems(RESENT_BYTES_MAX))
         retained.add(content)
         attempt = invocation.active_attempt
         if attempt is None:

@@ -35,6 +35,7 @@ BEGINS_A_CALL = re.compile(r'"begin"')
 POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
 """Matches the columns and fields that depend on the order of a journal's commands."""
 COMPLETION_ID = re.compile(r"completion_?id", re.IGNORECASE)
+AWAKEABLE_INDEXES = ("Index", "SignalIndex")
 DIFFERENCES_SHOWN_MAX = 5
 
 
@@ -102,7 +103,8 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
 def _pop_task_markers(journal: list[Row]) -> tuple[int, int]:
     """An intended difference: a task that draws its own random values says so in the journal.
 
-    Remove these markers and their notifications, renumber the other completions, and return the two counts."""
+    Remove these markers and their notifications, renumber the other completions, and return the two counts. Such a task
+    also draws the indexes of its awakeables."""
     markers = [entry for entry in journal if f"patched {MARKER}" in (entry["name"] or "")]
     ids = [entry["entry_json"]["Command"]["Sleep"]["completion_id"] for entry in markers]
     notifications = [{"Notification": {"Completion": {"Sleep": {"completion_id": each}}}} for each in ids]
@@ -121,6 +123,7 @@ def _renumbered(value: Any, removed: list[int]) -> Any:
     return {
         name: each - sum(gap < each for gap in removed) if COMPLETION_ID.search(name) else _renumbered(each, removed)
         for name, each in value.items()
+        if name not in AWAKEABLE_INDEXES
     }
 
 

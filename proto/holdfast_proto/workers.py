@@ -11,6 +11,8 @@ import re
 from typing import Any, cast
 
 VERSION_CHARACTERS_MAX = 128
+FULL_SHARE = 100
+"""The share of new invocations, in percent, of a version that is not ramped."""
 _VERSION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+:@/-]*")
 _ADDRESS_PREFIX = "worker://"
 _SCHEMA_ANNOTATIONS = frozenset({"default", "description", "examples"})

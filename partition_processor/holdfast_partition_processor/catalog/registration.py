@@ -1,7 +1,7 @@
 """Plans the registration of a discovered endpoint, before any command is proposed.
 
 The result is a *deployment*: one version of an app at one address. Each of its services gets a *revision* number, and
-new invocations go to the deployment with the highest one.
+the deployment with the highest one is the newest.
 
 ====================  =======================  =====================================================
 address known         same services as before  outcome
@@ -26,8 +26,9 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import failure_handlers
-from holdfast_partition_processor.catalog.catalog import Catalog, revisions_of
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
 from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes, expiry_notes
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
@@ -199,6 +200,16 @@ def number_revisions(deployment: Deployment, registered: Iterable[Deployment], *
             if keep and other.id == deployment.id:
                 kept[service.name] = revision
     revisions = [kept.get(service.name, highest.get(service.name, 0) + 1) for service in deployment.services]
+    return replace(deployment, revisions=tuple(revisions))
+
+
+def number_revisions_of_return(deployment: Deployment, registered: Iterable[Deployment]) -> Deployment:
+    """Number the services of a version that returns, so that those which became the newest after it stay ahead."""
+    offers, revisions = offers_of(registered), list[int]()
+    for service in deployment.services:
+        others = offers.get(service.name, [])
+        newer = [each.revision for each in others if each.deployment.newest_at_ms > deployment.newest_at_ms]
+        revisions.append(min(newer, default=max((each.revision for each in others), default=0) + 1))
     return replace(deployment, revisions=tuple(revisions))
 
 

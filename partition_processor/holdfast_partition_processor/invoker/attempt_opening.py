@@ -273,14 +273,17 @@ def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     if not row.deployment:
         if row.commands > 1:  # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
             return catalog.resolve_as_of(row.created_ms, service, handler)
-        return catalog.resolve(service, handler)
+        return catalog.route(row.target, row.id)
     try:
-        return catalog.resolve_at(row.deployment, service, handler)
+        pinned = catalog.resolve_at(row.deployment, service, handler)
     except UnknownDeployment:
         # The deployment was removed just now. An invocation that did nothing there yet can start elsewhere.
         if row.commands > 1 or service not in catalog.services:
             raise
-        return catalog.resolve(service, handler)
+        return catalog.route(row.target, row.id)
+    if row.commands <= 1 and pinned.deployment.has_lost_workers:
+        return catalog.route(row.target, row.id)
+    return pinned
 
 
 def frame_count(frames: bytes) -> int:

@@ -90,7 +90,9 @@ class AttemptQueue:
 
     def add(self, attempt: Attempt, *, returns: bool = False) -> None:
         """Queue an attempt. Call `advance` afterwards."""
-        place, key = attempt.queue(), lane_key(attempt)
+        row = attempt.invocation
+        place = attempt.queue(is_in_ramp=not row.deployment and self._catalog().is_in_ramp(row.target, row.id))
+        key = lane_key(attempt)
         lane = self._lanes.get(key)
         if lane is None:
             lane = self._lanes[key] = Lane(key)
@@ -146,6 +148,8 @@ class AttemptQueue:
         attempt = lane.take()
         if self.expire(attempt) or self._requeue(attempt):
             return False
+        if session is not None and self._address(attempt) != self._gates[lane].key.address:
+            session = None  # A share has changed since the attempt was queued, so its version is not the inviter's.
         self.discard(attempt)
         self._start(attempt, session)
         return True
@@ -153,8 +157,8 @@ class AttemptQueue:
     # ------------------------------------------------------------ LaneOwner
 
     def gate_of(self, lane: Lane) -> GateKey | None:
-        deployment = None if lane.key.follows_loss else self._deployment(lane)
-        return None if deployment is None else GateKey(deployment.address, lane.key.service, lane.key.handler)
+        address = None if lane.key.follows_loss else self._address(lane.first)
+        return None if address is None else GateKey(address, lane.key.service, lane.key.handler)
 
     def start_next(self, lane: Lane, session: Session | None) -> bool:
         if self._has_slot(lane.key.service) and self.gate_of(lane) == self._gates[lane].key:
@@ -167,9 +171,13 @@ class AttemptQueue:
         self.waiting.setdefault(lane.key.service, {})[lane] = None
         self.advance()
 
-    def _deployment(self, lane: Lane) -> Deployment | None:
+    def _address(self, attempt: Attempt) -> str | None:
+        deployment = self._deployment(attempt)
+        return None if deployment is None else deployment.address
+
+    def _deployment(self, attempt: Attempt) -> Deployment | None:
         try:
-            return handler_of(lane.first.invocation, self._catalog()).deployment
+            return handler_of(attempt.invocation, self._catalog()).deployment
         except CatalogError:
             return None  # Its attempts fail with this error when they start.
 
@@ -178,7 +186,8 @@ class AttemptQueue:
     def readings(self) -> Iterator[QueueReading]:
         for key, lane in self._lanes.items():
             reason = self._gates[lane].reason if lane in self._gates else ""
-            yield QueueReading(key.service, key.handler, self._deployment(lane), lane.length, lane.oldest_ms, reason)
+            deployment = self._deployment(lane.first)
+            yield QueueReading(key.service, key.handler, deployment, lane.length, lane.oldest_ms, reason)
 
     def app_lacks(self, attempt: Attempt) -> str:
         """Return what the app of a queued attempt lacks, or nothing if the attempt waits for a slot."""

@@ -20,11 +20,12 @@ class LaneKey(NamedTuple):
     """The deployment to which its invocations are pinned, or empty."""
     follows_loss: bool
     """Whether an app may still run their steps. They are sent even to a full app, which may be that one."""
+    is_in_ramp: bool
 
 
 def lane_key(attempt: Attempt) -> LaneKey:
     row = attempt.invocation
-    return LaneKey(row.target.service, row.target.handler, row.deployment, attempt.follows_loss)
+    return LaneKey(row.target.service, row.target.handler, row.deployment, attempt.follows_loss, attempt.is_in_ramp)
 
 
 def _is_queued(attempt: Attempt) -> bool:

@@ -18,6 +18,7 @@ from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
+from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import ResumeInvocation, TimerFired
@@ -128,10 +129,7 @@ class RetryOnReconnect:
 
     def _resolve(self, row: Invocation) -> ResolvedHandler | None:
         """Return the handler for the invocation's next attempt, or None if no deployment has it."""
-        catalog, target = self._catalog(), row.target
         try:
-            if row.deployment:
-                return catalog.resolve_at(row.deployment, target.service, target.handler)
-            return catalog.resolve(target.service, target.handler)
+            return handler_of(row, self._catalog())
         except CatalogError:
             return None

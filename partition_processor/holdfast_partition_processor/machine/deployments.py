@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.catalog import revisions_of
-from holdfast_partition_processor.catalog.registration import number_revisions
+from holdfast_partition_processor.catalog.in_use import is_replaced, offers_of, uses_of
+from holdfast_partition_processor.catalog.registration import number_revisions, number_revisions_of_return
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -55,11 +55,53 @@ def apply_register(context: ApplyContext, command: c.RegisterDeployment) -> None
         if other.address == deployment.address and other.id != deployment.id:
             context.reply(command.request, Outcome.CONFLICT, other.id)
             return
-    numbered = number_revisions(deployment, registered, keep=command.is_move)
+    if command.is_return:
+        numbered = number_revisions_of_return(deployment, registered)
+    else:
+        numbered = number_revisions(deployment, registered, keep=command.is_move)
     context.storage.put(t.DEPLOYMENTS, b"", deployment.id.encode(), numbered)
+    if not (command.is_move or command.is_return) or deployment.use.choice is c.OperatorChoice.ROLLBACK:
+        _end_rollbacks(context, deployment)
     _sync_schedules(context, registered)
     context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE, deployment.id)
+
+
+def apply_set_version_use(context: ApplyContext, command: c.SetVersionUse) -> None:
+    """Store the uses of the deployments that still exist, and update the schedules if another version is in use."""
+    if not _check_partition(context, command.request):
+        return
+    registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
+    uses = dict(command.uses)
+    for row in registered:
+        if row.id in uses:
+            context.storage.put(t.DEPLOYMENTS, b"", row.id.encode(), replace(row, use=uses[row.id]))
+    if any(row.id == command.newest for row in registered):
+        _make_newest(context, command.newest)
+    _sync_schedules(context, registered)
+    context.actions.append(DeploymentsChanged())
+    context.reply(command.request, Outcome.DONE)
+
+
+def _make_newest(context: ApplyContext, deployment_id: str) -> None:
+    registered = [row for _, row in context.storage.scan(t.DEPLOYMENTS, b"")]
+    row, offers = next(each for each in registered if each.id == deployment_id), offers_of(registered)
+    if any(offers[service.name][0].deployment.id != row.id for service in row.services):
+        row = number_revisions(row, registered)
+    row = replace(row, use=replace(row.use, newest_at_ms=context.now_ms))
+    context.storage.put(t.DEPLOYMENTS, b"", row.id.encode(), row)
+    _end_rollbacks(context, row)
+
+
+def _end_rollbacks(context: ApplyContext, newest: c.Deployment) -> None:
+    """End the operators' rollbacks to other versions of these services. No row before format 4 has one."""
+    names = {service.name for service in newest.services}
+    for sub, row in list(context.storage.scan(t.DEPLOYMENTS, b"")):
+        is_rival = row.id != newest.id and any(service.name in names for service in row.services)
+        if is_rival and row.use.choice is c.OperatorChoice.ROLLBACK:
+            context.storage.put(
+                t.DEPLOYMENTS, b"", sub, replace(row, use=replace(row.use, choice=c.OperatorChoice.NONE))
+            )
 
 
 def apply_configure(context: ApplyContext, command: c.ConfigureService) -> None:
@@ -141,10 +183,11 @@ def _sync_schedules(context: ApplyContext, before: list[c.Deployment]) -> None:
 
 
 def schedules_of(deployments: Iterable[c.Deployment]) -> dict[str, tuple[str, c.ScheduleSpec]]:
-    """Return the schedules that the latest revision of each service declares, as (service, spec) by name."""
-    latest: dict[str, tuple[int, str, c.Service]] = {}
-    for deployment in deployments:
-        for service, revision in zip(deployment.services, revisions_of(deployment), strict=True):
-            if service.name not in latest or (revision, deployment.id) > latest[service.name][:2]:
-                latest[service.name] = (revision, deployment.id, service)
-    return {spec.name: (name, spec) for name, (_, _, service) in latest.items() for spec in service.schedules}
+    """Return the schedules that each service declares at its deployment in use, as (service, spec) by name."""
+    uses = uses_of(deployments)
+    return {
+        spec.name: (name, spec)
+        for name, use in uses.items()
+        if use.in_use.service.schedules and not is_replaced(use.in_use.deployment, uses)
+        for spec in use.in_use.service.schedules
+    }

@@ -26,6 +26,7 @@ from holdfast_partition_processor.machine.deployments import (
     apply_register,
     apply_remove,
     apply_set_limit_rule,
+    apply_set_version_use,
 )
 from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.invocation.lifecycle import (
@@ -142,6 +143,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.Attach: apply_attach,
     c.EditState: apply_edit_state,
     c.RegisterDeployment: apply_register,
+    c.SetVersionUse: apply_set_version_use,
     c.RemoveDeployment: apply_remove,
     c.ConfigureService: apply_configure,
     c.PutDocument: apply_put_document,

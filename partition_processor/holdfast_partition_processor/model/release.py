@@ -46,7 +46,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
         c.SetPartitionPaused, c.SettleLimit,
     ),
-    4: (),
+    4: (c.SetVersionUse,),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -78,6 +78,8 @@ LEFT_CALLS_FORMAT = 4
 """From this format on, a checkpoint keeps track of the calls that it leaves running."""
 PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
+VERSION_USE_FORMAT = 4
+"""Introduced `VersionUse`. Before it, the newest version of workers is in use whether or not it has any."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -116,6 +118,8 @@ def required_format(command: c.Command) -> int:
             return max(2, flow_format(flow))
         case c.ConfigureService(options=c.HandlerOptions(retry_on_max_attempts="fail")):
             return ENDINGS_FORMAT
+        case c.RegisterDeployment(deployment=deployment) if command.is_return or deployment.use != c.VersionUse():
+            return VERSION_USE_FORMAT
         case c.RegisterDeployment(deployment=deployment) if any(map(_declares_endings, deployment.services)):
             return ENDINGS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:

@@ -303,7 +303,9 @@ class World:
         (deployment, address, *names), options = options_of(words)
         services = tuple(c.Service(name, c.ServiceType.SERVICE, ()) for name in names)
         row = c.Deployment(deployment, address, self._now_ms, "sdk", 6, 6, services)
-        return c.RegisterDeployment(row, int(options.get("request", 0)), is_move="move" in options)
+        if "return" in options:
+            row = msgspec.structs.replace(row, use=c.VersionUse(newest_at_ms=int(options["return"])))
+        return c.RegisterDeployment(row, int(options.get("request", 0)), "move" in options, "return" in options)
 
     def schedule(self, words: list[str]) -> c.PutSchedule:
         (name, path, *body), options = options_of(words)
@@ -380,6 +382,14 @@ def _remove(world: World, words: list[str]) -> c.RemoveDeployment:
     return c.RemoveDeployment(name, int(options.get("request", 0)))
 
 
+def _use(world: World, words: list[str]) -> c.SetVersionUse:
+    """``use dp_1 share=10 choice=rollback vacant=1000 newest=yes``"""
+    (name,), options = options_of(words)
+    choice = c.OperatorChoice[options.get("choice", "none").upper()]
+    use = c.VersionUse(int(options.get("share", 100)), choice, int(options.get("vacant", 0)))
+    return c.SetVersionUse(((name, use),), int(options.get("request", 0)), name if "newest" in options else "")
+
+
 def _put_document(world: World, words: list[str]) -> c.PutDocument:
     """``put-document name content``; without content, the document is deleted."""
     (name, *content), options = options_of(words)
@@ -428,6 +438,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "response": World.response,
     "attach": World.attach,
     "register": World.register,
+    "use": _use,
     "remove": _remove,
     "configure": _configure,
     "put-document": _put_document,

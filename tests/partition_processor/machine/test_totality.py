@@ -185,6 +185,7 @@ commands = st.one_of(
     st.builds(c.Ingest, numbers | st.binary(min_size=15, max_size=16), numbers, message_commands),
     st.builds(c.OutboxShipped, numbers, numbers),
     st.builds(c.RegisterDeployment, deployments, small),
+    st.builds(c.SetVersionUse, st.tuples(st.tuples(texts, st.builds(c.VersionUse, small))), small, texts),
     st.builds(c.RemoveDeployment, texts, small),
     st.builds(c.ConfigureService, texts, st.builds(c.HandlerOptions, st.none() | numbers), small),
     st.builds(c.PutDocument, texts, st.none() | bodies, small),

@@ -44,6 +44,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.Ingest: "ingest ",
         c.OutboxShipped: "shipped ",
         c.RegisterDeployment: "register ",
+        c.SetVersionUse: "use ",
         c.RemoveDeployment: "remove ",
         c.ConfigureService: "configure ",
         c.PauseInvocation: "pause ",

@@ -10,8 +10,9 @@ import asyncio
 import time
 from collections.abc import Iterable
 
-from holdfast_partition_processor.catalog.catalog import Catalog, RegisteredService, Settings, revisions_of
+from holdfast_partition_processor.catalog.catalog import Catalog, RegisteredService, Settings
 from holdfast_partition_processor.catalog.handler_options import affects
+from holdfast_partition_processor.catalog.in_use import revisions_of
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.model.command import (

@@ -1,0 +1,99 @@
+"""Chooses, for each service, the deployment *in use*: it gets new invocations, and its schedules and limits apply.
+
+The choice is a function of the deployments' rows, so `apply` and every node's catalog agree on it. The first line that
+fits decides:
+
+1. The version of workers to which an operator has rolled back, even while it has no workers.
+2. The newest deployment that nodes dial, unless a newer version has a full share. Nobody tracks whether such an
+   endpoint still exists, so it never takes over from a version that has lost its workers.
+3. The newest version that has workers and a full share. If all that have workers are ramped, the oldest of them.
+4. The version that lost its workers last, so that nothing changes while a whole app is down.
+
+A *ramp* is a newer version with workers that gets only its share of the new invocations.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import takewhile
+
+import msgspec
+
+from holdfast_partition_processor.model.command import Deployment, OperatorChoice, Service
+from holdfast_proto.workers import FULL_SHARE, version_at
+
+
+class RegisteredService(msgspec.Struct, frozen=True):
+    """A service at one deployment."""
+
+    service: Service
+    deployment: Deployment
+    revision: int
+
+
+class ServiceUse(msgspec.Struct, frozen=True):
+    """The deployments that get the new invocations of one service."""
+
+    in_use: RegisteredService
+    ramp: RegisteredService | None = None
+
+
+def revisions_of(deployment: Deployment) -> tuple[int, ...]:
+    """Return one revision for each service of the deployment, with 1 for any that its row lacks."""
+    missing = len(deployment.services) - len(deployment.revisions)
+    return deployment.revisions[: len(deployment.services)] + (1,) * missing
+
+
+def offers_of(deployments: Iterable[Deployment]) -> dict[str, list[RegisteredService]]:
+    """Return each service at all deployments that offer it, newest first."""
+    offers = defaultdict[str, list[RegisteredService]](list)
+    for deployment in deployments:
+        for service, revision in zip(deployment.services, revisions_of(deployment), strict=True):
+            offers[service.name].append(RegisteredService(service, deployment, revision))
+    return {name: sorted(each, key=_age, reverse=True) for name, each in offers.items()}
+
+
+def _age(offer: RegisteredService) -> tuple[int, int, str]:
+    """Order offers from old to new. Only a version that has returned shares its revision with another."""
+    return offer.revision, offer.deployment.newest_at_ms, offer.deployment.id
+
+
+def uses_of(deployments: Iterable[Deployment]) -> dict[str, ServiceUse]:
+    return {name: _choose(offers) for name, offers in offers_of(deployments).items()}
+
+
+def _choose(offers: list[RegisteredService]) -> ServiceUse:
+    for offer in offers:
+        if offer.deployment.use.choice is OperatorChoice.ROLLBACK:
+            return ServiceUse(offer)
+    versions = list(takewhile(lambda each: version_at(each.deployment.address) is not None, offers))
+    serving = [each for each in versions if not each.deployment.has_lost_workers]
+    if len(versions) < len(offers) and not any(map(_is_full, versions)):
+        serving.append(offers[len(versions)])
+    if not serving:
+        return ServiceUse(max(versions, key=lambda each: (each.deployment.use.vacant_since_ms, _is_full(each))))
+    in_use = next(filter(_is_full, serving), serving[-1])
+    newer = takewhile(lambda each: each is not in_use, serving)
+    return ServiceUse(in_use, next((each for each in newer if each.deployment.use.share), None))
+
+
+def _is_full(offer: RegisteredService) -> bool:
+    return offer.deployment.use.share >= FULL_SHARE
+
+
+def is_replaced(deployment: Deployment, uses: dict[str, ServiceUse]) -> bool:
+    """Return whether a version has lost its workers, and its app goes on without it.
+
+    Services that only this version offers do not prevent that if a version in use offers nothing but some of its
+    services: a release has dropped them, or the release that added them was rolled back. If that version has further
+    services, the two may be different apps that share one, and this app may just be scaled to zero.
+    """
+    if not deployment.has_lost_workers or deployment.use.choice is OperatorChoice.ROLLBACK:
+        return False
+    names = {service.name for service in deployment.services}
+    in_use = [uses[name].in_use.deployment for name in names]
+    others = [each for each in in_use if each.id != deployment.id]
+    return len(others) == len(in_use) or any(
+        not each.has_lost_workers and names.issuperset(service.name for service in each.services) for each in others
+    )

@@ -438,9 +438,9 @@ def test_header_cache_respects_the_dynamic_table():
 
 def test_a_ping_is_answered():
     ours, peer, pongs = connected(), h2_peer(client=False), []
-    ours.on_pong = lambda: pongs.append(1)
     peer.receive_data(sent(Connection(lambda: None)))
     ours.ping()
+    ours.ping(lambda: pongs.append(1))
     peer.receive_data(sent(ours))
     peer.ping(b"12345678")
     ours.receive(peer.data_to_send())

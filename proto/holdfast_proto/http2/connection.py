@@ -359,7 +359,7 @@ class Connection:
         self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX
         self.on_capacity: Callable[[], None] = lambda: None
         """Called when a client may open a stream again, or never again; see `has_capacity`."""
-        self.on_pong: Callable[[], None] = lambda: None
+        self._pings: deque[Callable[[], None]] = deque()  # The callbacks of the unanswered pings, oldest first.
         self._on_outgoing = on_outgoing
         self.on_request = on_request
         self._streams_max = STREAMS_BEFORE_SETTINGS
@@ -439,8 +439,9 @@ class Connection:
         self._wake_if_sendable()
         return out
 
-    def ping(self) -> None:
-        """Send a PING. `on_pong` is called when the peer has answered."""
+    def ping(self, on_pong: Callable[[], None] = lambda: None) -> None:
+        """Send a PING, and call ``on_pong`` when the peer has answered it."""
+        self._pings.append(on_pong)
         self.put(frame(frames.PING, 0, 0, b"holdfast"))
 
     def leave(self) -> None:
@@ -624,11 +625,11 @@ class Connection:
             case frames.PING:
                 self._check_size(body, 8)
                 self._check_connection(number)
-                if flags & ACK:
-                    self.on_pong()
-                else:
+                if not flags & ACK:
                     self.count_control()
                     self.put(frame(frames.PING, ACK, 0, body))
+                elif self._pings:
+                    self._pings.popleft()()
             case frames.GOAWAY:
                 self._check_connection(number)
                 self._take_goaway(body)

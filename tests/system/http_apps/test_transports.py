@@ -42,7 +42,7 @@ MODULE = services.__name__
 ARN = "arn:aws:lambda:eu-central-1:123456789012:function"
 COMMANDS = {
     "uvicorn": f"uvicorn {MODULE}:app --no-access-log --host 127.0.0.1 --port {{port}}",
-    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --config {{config}} --bind 127.0.0.1:{{port}}",
+    "hypercorn": f"hypercorn {MODULE}:app --workers 0 --bind 127.0.0.1:{{port}}",
     "gunicorn": f"gunicorn {MODULE}:app --preload -w 2 -k uvicorn_worker.UvicornWorker --bind 127.0.0.1:{{port}}",
     "lambda": MODULE,
 }
@@ -92,13 +92,7 @@ def deployed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
             "FUNCTION_PORT": str(port),
             "XDG_RUNTIME_DIR": str(directory),  # for gunicorn's control socket
         }
-        config = directory / "hypercorn.toml"
-        config.write_text("keep_alive_max_requests = 1_000_000_000\n")
-        command = [
-            sys.executable,
-            "-m",
-            *(word.format(port=port, config=config) for word in COMMANDS[transport].split()),
-        ]
+        command = [sys.executable, "-m", *COMMANDS[transport].format(port=port).split()]
         app = Process("app", command, directory / "app.log", environment)
         app.start()
         stack.callback(lambda: print(app.log.read_text(errors="replace")[-4_000:]))

@@ -21,6 +21,7 @@ from typing import Protocol, cast
 
 import msgspec
 
+from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.endpoints.http.uri import Uri
 from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Settings, StreamLost, request_block
@@ -91,7 +92,16 @@ class Http2Link:
         self._scheme, self._authority = uri.scheme.encode(), uri.authority.encode()
         self._streams_max = streams_max
         self._on_capacity = on_capacity
+        self._is_hypercorn = False
+        self._sends_head_first = False
         self.requests = 0
+
+    def note_response(self, head: Head, is_native: bool) -> None:
+        """Adapt to the server that has sent ``head``.
+
+        Only an app with Holdfast's SDK keeps a refusal open for a late body, which would break the connection too."""
+        if hypercorn.is_hypercorn(head):
+            self._is_hypercorn, self._sends_head_first = True, is_native
 
     @property
     def closed(self) -> bool:
@@ -112,6 +122,8 @@ class Http2Link:
 
     @property
     def has_capacity(self) -> bool:
+        if self._is_hypercorn and self.requests >= hypercorn.REQUESTS_MAX:
+            return False
         return self._connection.has_capacity and len(self._connection.streams) < self._streams_max
 
     def request(
@@ -119,7 +131,11 @@ class Http2Link:
     ) -> Exchange:
         self.requests += 1
         block = request_block(method, self._scheme, self._authority, path, fields)
-        stream = self._connection.open(block, receiver, end and not body)
+        stream: Exchange
+        if self._sends_head_first and self.busy and not end:
+            stream = hypercorn.HeadFirstRequest(self._connection, block, receiver)
+        else:
+            stream = self._connection.open(block, receiver, end and not body)
         if body:
             stream.send(body, end)
         return stream

@@ -28,6 +28,7 @@ from holdfast_partition_processor.endpoints.http.client import (
     REOPENED_MAX,
     Declined,
     Exchange,
+    Http2Link,
     Link,
     LinkUser,
     Rejected,
@@ -308,6 +309,8 @@ class HttpStream(Receiver):
     def on_head(self, head: Head, ended: bool) -> None:
         self._answered = True
         self._sent.clear()
+        if isinstance(self._link, Http2Link):
+            self._link.note_response(head, self._target.native)
         wanted = self._fields[0][1]
         kind = head.headers.get(b"content-type", b"")
         if head.status != 200:

@@ -21,6 +21,8 @@ from tests.system.log.small_disk import filled
 
 Fault = Callable[[Testbed, random.Random], AbstractContextManager[None]]
 REFILL_SECONDS_MAX = 120.0
+RESTART_SECONDS_MAX = 240.0
+"""A server's supervisor and its processes start one after the other, which takes a minute on an overloaded machine."""
 
 
 def victim(testbed: Testbed, source: random.Random) -> int:
@@ -66,7 +68,7 @@ def rolling_restart(testbed: Testbed, source: random.Random) -> Iterator[None]:
     for number, node in enumerate(testbed.cluster.nodes):
         node.stop()
         node.start()
-        testbed.cluster.wait_until_ready([number])
+        testbed.cluster.wait_until_ready([number], RESTART_SECONDS_MAX)
     yield
 
 

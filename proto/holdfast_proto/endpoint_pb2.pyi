@@ -693,6 +693,8 @@ class Open(_message.Message):
     PREDECESSOR_FIELD_NUMBER: _builtins.int
     INVITED_FIELD_NUMBER: _builtins.int
     CONTINUED_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -749,6 +751,9 @@ class Open(_message.Message):
     """the endpoint has asked for this attempt with Invite"""
     continued: _builtins.bool
     """an earlier request has begun this attempt, so it holds what that request asked for"""
+    log: _builtins.int
+    """with `term`, the leader that sends this; see FindSteps"""
+    term: _builtins.int
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -800,10 +805,12 @@ class Open(_message.Message):
         predecessor: _builtins.int = ...,
         invited: _builtins.bool = ...,
         continued: _builtins.bool = ...,
+        log: _builtins.int = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1289,18 +1296,28 @@ class FindSteps(_message.Message):
 
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     created_at_ms: _builtins.int
     """when the invocation was accepted"""
+    log: _builtins.int
+    """`log` identifies the partition's log among those of all clusters, and `term` grows with each of its leaders; 0 if the
+    node does not say. A higher term ends the attempts of lower ones as a Reset with code 503 does, and their leader's
+    further attempts are refused.
+    """
+    term: _builtins.int
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
         created_at_ms: _builtins.int = ...,
+        log: _builtins.int = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "invocation_id", b"invocation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "invocation_id", b"invocation_id", "log", b"log", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

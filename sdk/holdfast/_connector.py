@@ -22,6 +22,7 @@ import secrets
 import socket
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from itertools import cycle, islice
+from math import inf
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -45,6 +46,8 @@ FIRST_CONNECT_SECONDS_MAX = 0.3
 BALANCER_TRIES_PER_NODE = 2
 BALANCER_TRIES_MAX = 24
 PAUSE_SECONDS_MAX = workers.RECONNECT_SECONDS_MAX / JITTER_MAX
+HURRIED_PAUSE_SECONDS_MAX = 0.4
+"""The longest pause while the worker has steps. A leader that it does not reach soon starts them in another worker."""
 PROVEN_SECONDS = 5.0
 """A session that lasts this long resets the back-off."""
 HELLO_TICKS = 4
@@ -166,7 +169,7 @@ class Connector(SessionHost):
             if not has_warned and not self._stopping:
                 logger.warning("no session with %s: %s; reconnecting", one_line(node), one_line(reason))
                 has_warned = True
-            await back_off.pause()
+            await back_off.pause(HURRIED_PAUSE_SECONDS_MAX if self._environment.steps.detached.invocations else inf)
 
     async def _replace_relayed(self, node: str, relayed: _Link) -> _Link:
         """Try the direct routes until one works, and return its session. Return ``relayed`` if that ends first."""

@@ -15,6 +15,7 @@ from functools import partial
 from weakref import WeakSet
 
 from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.steps.step import RUNNING, Step
 from holdfast._invitations import Invitations
 from holdfast._schedule_inputs import with_encoded_inputs
 from holdfast._sdk_logger import SdkLogger
@@ -76,14 +77,7 @@ class SessionHost(ABC):
             await asyncio.sleep(IDLE_POLL_SECONDS)
         self._has_drained = True
         for step in steps.detached.running_steps():
-            logger.warning(
-                "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
-                step.name,
-                step.invocation.path,
-                step.invocation.id,
-                seconds,
-                "its outcome is unknown" if step.policy.at_most_once else "it runs again",
-            )
+            _cut_off(step, seconds)
         steps.detached.close()
         steps.stalls.close()
         for server in self._servers:
@@ -122,7 +116,7 @@ class SessionHost(ABC):
     def _run_session(self, call: GrpcCall, on_end: Callable[[Code, str], None] | None = None) -> Session:
         """Run a session for as long as the gRPC call is open. ``on_end`` is called once, with the call's status."""
         loop = asyncio.get_running_loop()
-        session = Session(self._handlers, self._environment, self._manifest.sdk)
+        session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
         session.draining = self._draining
         self._sessions[session] = call
         session.on_invite = partial(self._invitations.answered, session)
@@ -176,6 +170,22 @@ class SessionHost(ABC):
             if each is not None and each.fileno() >= 0:
                 os.dup2(devnull, each.fileno(), inheritable=False)
         os.close(devnull)
+
+
+def _cut_off(step: Step, deadline_seconds: float) -> None:
+    """Report a step that outlasts the drain. If its policy limits its executions, this one must count."""
+    counts = step.holder is not None and step.retry is not None and step.retry.max_attempts is not None
+    consequence = "its outcome is unknown" if step.policy.at_most_once else "it runs again"
+    logger.warning(
+        "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
+        step.name,
+        step.invocation.path,
+        step.invocation.id,
+        deadline_seconds,
+        "that uses up one of its attempts" if counts else consequence,
+    )
+    if counts and step.phase is RUNNING:
+        step.cut_off(TimeoutError(f"step {step.name!r} was cut off by shutdown_deadline ({deadline_seconds:g} s)"))
 
 
 _HOSTS: WeakSet[SessionHost] = WeakSet()

@@ -87,6 +87,7 @@ from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints,
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
@@ -96,6 +97,8 @@ from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 from holdfast_partition_processor.model.command import Invoke
 from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.history import HISTORY_START
+from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto.session import Limits
@@ -421,6 +424,7 @@ class Node:
         failed.
         """
         assert self.log is not None, "_open comes first"
+        self.deployments.when_loaded(self.sessions.catalog_loaded)  # first, so that no attempt starts before it
         for processor in self.processors.values():
             processor.start()
         if self._fabric is not None:
@@ -503,7 +507,7 @@ class Node:
         """Create the components that run only while this node leads the processor's partition."""
         return LeaderDuties(
             processor,
-            invoker=partial(self._invoker, processor.partition),
+            invoker=partial(self._invoker, processor),
             courier=self.router.deliver,
             stalled=self._stalled,
             timers_in_memory=self.config.tables.timers_in_memory,
@@ -517,8 +521,9 @@ class Node:
         self.stalled[processor.partition] = stalled = StalledInvocations(processor.storage, reconnects)
         return stalled
 
-    def _invoker(self, partition: int, host: LeaderHost) -> Invoker:
-        config = self.config.invoker
+    def _invoker(self, processor: PartitionProcessor, host: LeaderHost) -> Invoker:
+        config, partition = self.config.invoker, processor.partition
+        history_start_ms = processor.storage.get(META, b"", HISTORY_START) or 0
         options = InvokerOptions(
             concurrent_attempts_max=config.concurrent_attempts_max,
             eager_state_bytes_max=config.eager_state_max_bytes,
@@ -528,7 +533,7 @@ class Node:
         invoker = Invoker(
             host, self.sessions, lambda: self.deployments.catalog, options, counts=self.attempts,
             http=self.http_endpoints, spans=self.traces, capacity=self._app_capacity,
-            catch_up=self.deployments.catch_up,
+            catch_up=self.deployments.catch_up, term=LeaderTerm(partition, history_start_ms, processor.term),
         )  # fmt: skip
         self.invokers[partition] = invoker
         return invoker

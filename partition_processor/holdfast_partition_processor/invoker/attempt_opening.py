@@ -16,6 +16,7 @@ import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
 from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, choose_version
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
@@ -105,8 +106,9 @@ class OpeningHost(ListHost, Protocol):
 class Opener:
     """Reads the state for the attempts of one partition, and builds their first frames."""
 
-    def __init__(self, host: OpeningHost, spans: Spans | None, eager_state_bytes_max: int) -> None:
+    def __init__(self, host: OpeningHost, spans: Spans | None, eager_state_bytes_max: int, term: LeaderTerm) -> None:
         self._host = host
+        self._term = term
         self._spans = spans
         self._eager_state_bytes_max = eager_state_bytes_max
         self.state_reads = StateReads()
@@ -167,15 +169,25 @@ class Opener:
         target, settings = row.target, attempt.resolved.settings
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
-            not self._host.behind(STEP_REPORT_FORMAT),
+            not self._host.behind(STEP_REPORT_FORMAT), attempt.resolved.deployment.id, self._term,
         )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
 
 
 @lru_cache(maxsize=4_096)
-def _handler_fields(service: str, handler: str, max_attempts: int, on_max_attempts: str, step_reports: bool) -> bytes:
+def _handler_fields(
+    service: str,
+    handler: str,
+    max_attempts: int,
+    on_max_attempts: str,
+    step_reports: bool,
+    deployment_id: str,
+    term: LeaderTerm,
+) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
     opening = ep.Open(service=service, handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=step_reports)
+    if term.number:
+        opening.log, opening.term = term.log_at(deployment_id), term.number
     if on_max_attempts != "pause":
         opening.max_attempts = max_attempts
         opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL

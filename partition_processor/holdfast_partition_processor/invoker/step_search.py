@@ -6,29 +6,30 @@ log does not record which process that is, so all processes of the app are asked
     FindSteps to each session ──▶ one has the steps ──▶ the attempt is opened there
                               └─▶ none has, or the time is up ──▶ the attempt is opened like any other
 
-The time is not up while a process that has not answered may be silent; see `Session.may_be_silent`. Processes that
-are still connecting are awaited even if the journal shows no step, because its command may have been lost.
+A search waits for processes even if the journal shows no step, because its command may have been lost. Its time is
+counted in polls, so that a stall of this node is not blamed on the app. The time is not up while a process that has not
+answered may be silent; see `Session.may_be_silent`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
 from holdfast_partition_processor.invoker.attempt import Attempt
-from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.host import Sessions
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame, split_frames
+from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Session, SessionStream
 
-ANSWER_SECONDS_MAX = 1.0
-"""How long a search waits for the answer of a process if the journal shows no unfinished step."""
+ANSWER_SECONDS_MAX = 5.0
+"""How long a process may take to answer. After that, no search waits for it until it has answered."""
 SEARCH_SECONDS_MAX = 5.0
-"""How long a search lasts at most, including the wait for processes that are still connecting."""
+"""How long a search waits for processes that are still connecting."""
 POLL_SECONDS = 0.05
 WITHDRAWN = 499
 _FOUND = encode_frame(MessageType.END, b"")
@@ -38,23 +39,22 @@ _FOUND = encode_frame(MessageType.END, b"")
 class _Search:
     address: str
     attempt: Attempt
-    ends_at: float
-    is_patient: bool | None = None
-    """Whether processes that are slow to answer are worth a delay. None until that matters."""
+    started_at: float
     asked: set[Session] = field(default_factory=set)
     unanswered: set[_Question] = field(default_factory=set)
-    answers_due_at: float = 0.0
 
 
 class StepSearches:
     """The searches of one invoker."""
 
-    def __init__(self, host: InvokerHost, sessions: Sessions) -> None:
-        self._host = host
+    def __init__(self, sessions: Sessions, term: LeaderTerm) -> None:
+        self.term = term
         self._sessions = sessions
         self._loop = asyncio.get_running_loop()
         self._searches: dict[Attempt, _Search] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._now = 0.0  # The seconds that the polls have counted.
+        self._overdue: dict[Session, _Question] = {}  # Each question stays open, to show when its process is back.
 
     def open(self, address: str, attempt: Attempt) -> None:
         """Do the same as `Sessions.open`, but prefer the process that has the invocation's steps."""
@@ -63,7 +63,7 @@ class StepSearches:
         if not (has_choice or are_more_expected):
             self._sessions.open(address, attempt)
             return
-        search = self._searches[attempt] = _Search(address, attempt, self._loop.time() + SEARCH_SECONDS_MAX)
+        search = self._searches[attempt] = _Search(address, attempt, self._now)
         if self._timer is None:
             self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._advance(search)
@@ -79,6 +79,7 @@ class StepSearches:
     def answered(self, question: _Question, session: Session, has_steps: bool) -> None:
         search = question.search
         search.unanswered.discard(question)
+        self._overdue.pop(session, None)
         if self._searches.get(search.attempt) is not search:
             return
         if has_steps and session.has_capacity and (session.drain_stays or not session.peer_is_draining):
@@ -87,18 +88,9 @@ class StepSearches:
             # The session may be failing, and it is still listed as connected while it notifies its streams.
             self._loop.call_soon(self._advance, search)
 
-    def _is_patient(self, search: _Search) -> bool:
-        if search.is_patient is None:
-            search.is_patient = self._has_unfinished_step(search.attempt)
-        return search.is_patient
-
-    def _has_unfinished_step(self, attempt: Attempt) -> bool:
-        journal = self._host.read_journal(attempt.invocation.id, attempt.known_entries) or b""
-        frames = Counter(code for code, _, _ in split_frames(journal))
-        return frames[MessageType.RUN] > frames[MessageType.RUN_COMPLETION]
-
     def _poll(self) -> None:
         self._timer = None
+        self._now += POLL_SECONDS
         for search in list(self._searches.values()):
             self._advance(search)
         if self._searches and self._timer is None:
@@ -108,43 +100,53 @@ class StepSearches:
         """Ask the processes that were not asked yet, and give up if there is nothing left to wait for."""
         if self._searches.get(search.attempt) is not search:
             return
-        now = self._loop.time()
         connected, are_more_expected = self._sessions.connected(search.address)
         for session in connected:
             if session not in search.asked and session.peer.finds_steps and session.has_capacity:
                 search.asked.add(session)
-                search.answers_due_at = now + ANSWER_SECONDS_MAX
-                session.open(_Question(self, search))
-        if any(question.stream.session.may_be_silent for question in search.unanswered):
-            return  # A step keeps that process from answering, and it may be one of this invocation.
-        if search.unanswered and now < min(search.answers_due_at, search.ends_at):
+                session.open(_Question(self, search, self._now))
+        if any(self._is_awaited(question) for question in search.unanswered):
             return
         if are_more_expected and self._sessions.is_stopping:
             return  # The missing processes can no longer connect, so the next leader has to ask them.
-        if now >= search.ends_at or not (are_more_expected or (search.unanswered and self._is_patient(search))):
+        if not are_more_expected or self._now - search.started_at >= SEARCH_SECONDS_MAX:
             self._end(search, partial(self._sessions.open, search.address))
+
+    def _is_awaited(self, question: _Question) -> bool:
+        session = question.stream.session
+        if session.may_be_silent:
+            return True  # A step keeps that process from answering, and it may be one of this invocation.
+        if self._now - question.asked_at >= ANSWER_SECONDS_MAX:
+            self._overdue.setdefault(session, question)
+        return session not in self._overdue
 
     def _end(self, search: _Search, open_stream: Callable[[Attempt], None] | None = None) -> None:
         del self._searches[search.attempt]
         if open_stream is not None:
             open_stream(search.attempt)  # First, because a stream that ends lets queued attempts take the capacity.
         for question in list(search.unanswered):
-            question.stream.reset(WITHDRAWN, "the answer is no longer needed")
+            if self._overdue.get(question.stream.session) is not question:
+                question.stream.reset(WITHDRAWN, "the answer is no longer needed")
 
 
 class _Question:
     """One FindSteps request, on a stream of its own. Implements `StreamUser`."""
 
-    def __init__(self, owner: StepSearches, search: _Search) -> None:
+    def __init__(self, owner: StepSearches, search: _Search, asked_at: float) -> None:
         self._owner = owner
         self.search = search
+        self.asked_at = asked_at
         self.stream: SessionStream
 
     def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         self.search.unanswered.add(self)
-        invocation = self.search.attempt.invocation
+        attempt, term = self.search.attempt, self._owner.term
+        invocation = attempt.invocation
         request = ep.FindSteps(invocation_id=encode_invocation_id(invocation.id), created_at_ms=invocation.created_ms)
+        if term.number:
+            assert attempt.resolved is not None, "its address is known"
+            request.log, request.term = term.log_at(attempt.resolved.deployment.id), term.number
         stream.send(encode_frame(MessageType.FIND_STEPS, request.SerializeToString()))
 
     def received(self, data: bytes) -> None:

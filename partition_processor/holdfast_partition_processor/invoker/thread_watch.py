@@ -57,8 +57,11 @@ class DetachedStops:
     A process that is not connected gets the request when it returns, for as long as it would let the steps run.
     """
 
-    def __init__(self, sessions: Sessions) -> None:
+    def __init__(self, sessions: Sessions, slots: int) -> None:
         self._sessions = sessions
+        self._unrecorded_left = slots
+        """The previous leader may have opened attempts of which the log shows nothing. They were at the head of its
+        queue and held its slots, so the rest of a long queue needs no requests."""
         self._loop = asyncio.get_running_loop()
         self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
 
@@ -74,6 +77,10 @@ class DetachedStops:
                 _stop(invocation, other)
 
         self.forget(invocation.id)
+        if not invocation.has_reached_app:
+            if not self._unrecorded_left:
+                return
+            self._unrecorded_left -= 1
         expiry = self._resumed[invocation.id] = self._loop.call_later(STOP_SECONDS_MAX, self.forget, invocation.id)
         self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, session)
 

@@ -6,6 +6,7 @@ A *worker* is an app that connects to the nodes instead of listening for them.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import re
@@ -145,6 +146,7 @@ class BackOff:
     def reset(self) -> None:
         self._seconds = PAUSE_SECONDS_MIN
 
-    async def pause(self) -> None:
-        await asyncio.sleep(self._seconds * random.uniform(JITTER_MIN, JITTER_MAX))
+    async def pause(self, seconds_max: float = math.inf) -> None:
+        """``seconds_max`` shortens only this pause."""
+        await asyncio.sleep(min(self._seconds, seconds_max) * random.uniform(JITTER_MIN, JITTER_MAX))
         self._seconds = min(2 * self._seconds, self._seconds_max)

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports, register
-from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service
+from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import soon, worker
 from tests.waiting import until
@@ -118,6 +118,36 @@ async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog)
     site.release.set()
     (warning,) = [each for each in caplog.records if "shutdown_deadline" in each.getMessage()]
     assert (warning.levelname, warning.args[:3]) == ("WARNING", ("work", "hasty/pay", sent.id))
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+async def test_an_execution_that_the_deadline_cuts_off_uses_up_an_attempt_of_its_step(site, attempts):
+    name, begun = f"cut_{attempts}", []
+    service = Service(name)
+
+    async def hang() -> None:
+        begun.append(name)
+        await asyncio.Event().wait()
+
+    @service.handler
+    async def pay(ctx: Context) -> str:
+        try:
+            await ctx.step(retry=RetryPolicy(max_attempts=attempts))(hang)
+        except TerminalError as error:
+            return error.message
+        return "paid"
+
+    async with Client(site.node.address) as client:
+        for number in range(attempts):
+            async with worker(site.node, name, service, shutdown_deadline=0):
+                if number == 0:
+                    sent = await client.send(pay)
+                await until(lambda number=number: len(begun) > number)
+        async with worker(site.node, name, service, shutdown_deadline=0):
+            outcome = asyncio.ensure_future(client.attach(sent.id))
+            await until(lambda: outcome.done() or len(begun) > attempts)
+    assert len(begun) == attempts
+    assert "shutdown_deadline" in await outcome
 
 
 async def test_status_says_when_all_workers_are_shutting_down(site):

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from types import SimpleNamespace
 
 import pytest
 
 from holdfast_partition_processor.invoker import step_search
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.session import Limits, Session
 from tests.waiting import until
 
 ADDRESS = "app.test:9080"
-RUN = encode_frame(MessageType.RUN, b"")
 
 
 class Process(Session):
@@ -34,7 +35,7 @@ class Process(Session):
 
     def answer(self, has_steps: bool) -> None:
         self.exchange()
-        (stream,) = self.streams.values()
+        stream = self.streams[min(self.node.streams)]
         if has_steps:
             stream.finish(b"", encode_frame(MessageType.END, b""))
         else:
@@ -43,20 +44,16 @@ class Process(Session):
 
 
 class Search:
-    """One attempt with its search. It also plays the host and the sessions. ``went_to`` lists where it was opened."""
+    """One attempt with its search. It also plays the sessions. ``went_to`` lists where it was opened."""
 
     invocation = SimpleNamespace(id=bytes(24), created_ms=1)
-    known_entries = 0
     is_stopping = False
 
-    def __init__(self, *processes: Process, are_more_expected=False, journal=RUN) -> None:
-        self.processes, self.are_more_expected, self.journal = list(processes), are_more_expected, journal
+    def __init__(self, *processes: Process, are_more_expected=False) -> None:
+        self.processes, self.are_more_expected = list(processes), are_more_expected
         self.went_to = []
-        self.searches = step_search.StepSearches(self, self)
+        self.searches = step_search.StepSearches(self, LeaderTerm())
         self.searches.open(ADDRESS, self)
-
-    def read_journal(self, invocation_id, entries):
-        return self.journal
 
     def connected(self, address):
         return [process.node for process in self.processes], self.are_more_expected
@@ -81,7 +78,7 @@ async def test_the_attempt_goes_to_the_process_with_the_steps_without_waiting_fo
 async def test_the_attempt_goes_to_any_process_if_none_can_take_its_steps_over(second, monkeypatch):
     monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0.1 if second == "is silent" else 1000)
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
-    search = Search(Process(), last := Process(), journal=b"" if second == "is silent" else RUN)
+    search = Search(Process(), last := Process())
     search.processes[0].answer(has_steps=False)
     if second == "is lost":
         last.node.fail(503, "lost")
@@ -90,13 +87,12 @@ async def test_the_attempt_goes_to_any_process_if_none_can_take_its_steps_over(s
         last.answer(has_steps=second == "drains")
     await until(lambda: search.went_to)
     await asyncio.sleep(2 * step_search.POLL_SECONDS)
-    assert (search.went_to, last.node.streams) == (["any"], {})
+    assert (search.went_to, len(last.node.streams)) == (["any"], second == "is silent")
 
 
-@pytest.mark.parametrize("journal", [RUN, b""], ids=["recorded step", "step whose command was lost"])
-async def test_a_process_that_connects_late_is_asked_too(monkeypatch, journal):
+async def test_a_process_that_connects_late_is_asked_too(monkeypatch):
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
-    search = Search(first := Process(), are_more_expected=True, journal=journal)
+    search = Search(first := Process(), are_more_expected=True)
     first.answer(has_steps=False)
     search.processes.append(late := Process())
     await until(lambda: late.node.streams)
@@ -142,10 +138,24 @@ async def test_the_search_waits_for_a_process_whose_step_keeps_it_from_answering
     assert search.went_to == [holder.node]
 
 
-async def test_a_slow_process_gets_longer_to_answer_if_a_step_is_unfinished(monkeypatch):
-    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0)
-    monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 1000)
+async def test_a_stall_of_the_node_does_not_use_up_the_time_of_a_process(monkeypatch):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 6 * step_search.POLL_SECONDS)
+    monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 6 * step_search.POLL_SECONDS)
     search = Search(Process(), holder := Process())
-    await asyncio.sleep(2 * step_search.POLL_SECONDS)
+    time.sleep(7 * step_search.POLL_SECONDS)  # noqa: ASYNC251
+    await asyncio.sleep(step_search.POLL_SECONDS)
     holder.answer(has_steps=True)
     assert search.went_to == [holder.node]
+
+
+async def test_a_frozen_process_delays_no_further_search_until_it_has_answered(monkeypatch):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", step_search.POLL_SECONDS)
+    search = Search(Process(finds_steps=False), frozen := Process())
+    await until(lambda: search.went_to)
+    search.searches.open(ADDRESS, search)
+    assert search.went_to == ["any", "any"]
+
+    frozen.answer(has_steps=False)
+    search.searches.open(ADDRESS, search)
+    frozen.answer(has_steps=True)
+    assert search.went_to[2:] == [frozen.node]

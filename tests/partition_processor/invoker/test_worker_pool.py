@@ -3,6 +3,7 @@
 import pytest
 
 from holdfast_partition_processor.endpoints.grpc import workers
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_proto.session import PROTOCOL_VIOLATION, Limits, Session
 from tests.waiting import until
@@ -126,3 +127,32 @@ async def test_a_worker_that_has_connected_again_is_not_waited_for_on_its_earlie
         session.receive(app.take())
     connect(pool, "solver")
     assert (earlier.mux.may_be_silent, other.mux.may_be_silent) == (False, True)
+
+
+@pytest.mark.parametrize("then", ["returns", "stays away", "had drained"])
+async def test_a_worker_that_loses_its_session_is_expected_back_for_a_short_time(monkeypatch, then):
+    monkeypatch.setattr(workers, "RECONNECT_SECONDS", 0)
+    monkeypatch.setattr(workers, "ABSENCE_TICK_SECONDS", 0.001)
+    monkeypatch.setattr(workers, "RETURN_SECONDS", 0.01)
+    pool = WorkerPool("v1", "node-1", Limits())
+    session, _ = connect(pool, "a")
+    await until(lambda: not pool.connected()[1])
+    session.mux.peer_is_draining = then == "had drained"
+    session.end("its connection was lost")
+    assert pool.connected()[1] == (then != "had drained")
+    if then == "returns":
+        connect(pool, "a")
+    elif then == "stays away":
+        await until(lambda: not pool.connected()[1])
+    assert not pool.connected()[1]
+    pool.close("the test is over")
+
+
+async def test_workers_get_their_time_to_reconnect_from_when_the_node_has_its_catalog(monkeypatch):
+    monkeypatch.setattr(workers, "RECONNECT_SECONDS", 0)
+    sessions = EndpointSessions("node-1")
+    connect(pool := sessions.workers_of("v1"), "relayed")
+    await until(lambda: not pool.connected()[1])
+    sessions.catalog_loaded()
+    assert pool.connected()[1]
+    await sessions.close()

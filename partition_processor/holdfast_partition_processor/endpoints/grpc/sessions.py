@@ -371,6 +371,11 @@ class EndpointSessions:
         """Return the sessions that are up, also of draining workers, and whether others are about to connect."""
         return self._endpoint(address).connected()
 
+    def catalog_loaded(self) -> None:
+        """Record that the node admits workers from now on. Until then, only other nodes could relay some to it."""
+        for pool in self.worker_pools.values():
+            pool.expect_earlier_workers()
+
     def begin_stop(self) -> None:
         """Record that the node is shutting down, and admits no more workers."""
         self.is_stopping = True

@@ -31,6 +31,13 @@ DRAINING = "is shutting down, and only finishes its running steps"
 UNAVAILABLE = 503
 ARRIVAL_SECONDS = 0.75
 """How long attempts wait for a first worker before they fail. A worker opens its sessions just after it registers."""
+RETURN_SECONDS = 1.0
+"""How long a worker that has lost its connection is expected back. If it has died, this delays the retries."""
+RECONNECT_SECONDS = RECONNECT_SECONDS_MAX + ARRIVAL_SECONDS
+"""The same if the fault lies elsewhere: this node has just started, or the node that relayed the session is gone."""
+ABSENCE_TICK_SECONDS = 0.25
+EARLIER_WORKERS = ""
+"""Stands for the workers that this node had before it started, whose names it does not know."""
 STALLED_TICKS = 3
 """A worker that is silent for this many heartbeat intervals gets attempts only if no other worker can take them.
 Silence is counted in ticks of a timer, so that a stall of this node is not blamed on its workers.
@@ -156,8 +163,10 @@ class WorkerPool:
         self._round_robin = 0
         self._admitting = False
         self._arrival: asyncio.TimerHandle | None = None
-        # A node creates its pools when it starts, and the workers that it had before are back by this time.
-        self._complete_at = self._loop.time() + RECONNECT_SECONDS_MAX + ARRIVAL_SECONDS
+        self._expected: dict[str, float] = {}  # By name, the seconds for which an absent worker may still return.
+        self._absence_timer: asyncio.TimerHandle | None = None
+        self._is_stopping = False
+        self.expect_earlier_workers()
 
     @property
     def processes_up(self) -> int:
@@ -189,12 +198,29 @@ class WorkerPool:
 
     def connected(self) -> tuple[list[Session], bool]:
         staying = [each for each in self.sessions if each.mux.ready and each.mux.drain_stays]
-        return [session.mux for session in (*self._accepting, *staying)], self._loop.time() < self._complete_at
+        return [session.mux for session in (*self._accepting, *staying)], bool(self._expected)
+
+    def expect_earlier_workers(self) -> None:
+        """Give the workers that this node had before it started their time to reconnect, from now on."""
+        self._expect(EARLIER_WORKERS, RECONNECT_SECONDS)
 
     def begin_stop(self) -> None:
         """Workers that may still be reconnecting stay missing from now on."""
-        if self._loop.time() < self._complete_at:
-            self._complete_at = float("inf")
+        self._is_stopping = True
+
+    def _expect(self, name: str, seconds: float) -> None:
+        self._expected[name] = seconds
+        if self._absence_timer is None:
+            self._absence_timer = self._loop.call_later(ABSENCE_TICK_SECONDS, self._count_absence)
+
+    def _count_absence(self) -> None:
+        """Count in ticks, so that a stall of this node does not use up the time of its workers."""
+        expected, self._absence_timer = self._expected, None
+        if not self._is_stopping:
+            self._expected = {}
+            for name, seconds in expected.items():
+                if seconds > ABSENCE_TICK_SECONDS:
+                    self._expect(name, seconds - ABSENCE_TICK_SECONDS)
 
     def probe(self) -> None:
         """Mark the pool as unreachable and fail its waiting attempts, unless a worker arrives soon."""
@@ -242,6 +268,7 @@ class WorkerPool:
         route = f", relayed by {session.relay}" if session.relay else ""
         sdk = one_line(session.mux.peer_name, 80)
         logger.info("session with worker %s (%s) of version %s is up%s", session.name, sdk, self.version, route)
+        self._expected.pop(session.name, None)
         for earlier in self.sessions:
             if earlier.name == session.name and earlier is not session:
                 earlier.mux.forget_silence()
@@ -256,6 +283,9 @@ class WorkerPool:
 
     def on_down(self, session: WorkerSession) -> None:
         self.sessions.remove(session)
+        has_left = session.is_stalled or (session.mux.peer_is_draining and not session.mux.drain_stays)
+        if not (has_left or any(other.name == session.name and other.mux.ready for other in self.sessions)):
+            self._expect(session.name, RECONNECT_SECONDS if session.relay else RETURN_SECONDS)
         self.on_draining()
 
     def on_draining(self) -> None:

@@ -364,6 +364,14 @@ class Step(msgspec.Struct, eq=False):
         if self.turn is not None:
             self._end_turn(is_survived=False)
 
+    def cut_off(self, error: BaseException) -> None:
+        """Fail a RUNNING step with this error, and stop its execution. Nothing is retried in this process."""
+        execution = self.execution
+        assert execution is not None, "it is RUNNING"
+        self.finish(None, error)
+        self.cancel()
+        execution.cancel()
+
     def _end_turn(self, is_survived: bool) -> None:
         turn, self.turn = self.turn, None
         assert turn is not None

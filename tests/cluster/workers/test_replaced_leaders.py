@@ -1,0 +1,146 @@
+"""What a process does with its steps when a partition's leader changes: real invokers and workers, in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast import Context, Service
+from holdfast._handler.capacity import Capacity
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.threads import WorkerThreads
+from holdfast._session import Session
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.endpoints.grpc import workers
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.model.action import StartAttempt
+from holdfast_proto.workers import address_of_version
+from tests.partition_processor.invoker.conftest import Bench, deployment
+from tests.waiting import until
+
+ADDRESS = address_of_version("v1")
+
+
+class Worker:
+    """A worker process. ``begun`` has the invocations whose step it has called."""
+
+    def __init__(self, name: str) -> None:
+        loop, service = asyncio.get_running_loop(), Service("greeter")
+        self.name, self.begun, self.sessions = name, [], []
+        threads = WorkerThreads(loop, name, 1)
+        self.steps = StepExecutor(loop, threads)
+        capacity = Capacity(self.steps, threads, None, can_invite=True)
+        self.environment = AttemptEnvironment(loop, self.steps, threads, capacity=capacity)
+
+        async def work(invocation: str) -> None:
+            self.begun.append(invocation)
+
+        @service.handler
+        async def greet(ctx: Context) -> None:
+            await ctx.run(work, ctx.id)
+
+        self.handlers = {("greeter", "greet"): service.handlers["greet"]}
+
+
+class Leader(Bench):
+    """A node that leads a partition, and never gets a command committed."""
+
+    def __init__(self, term: LeaderTerm, deployment_id: str = "dp_1") -> None:
+        self.term = term
+        super().__init__(SimpleNamespace(address=ADDRESS), EndpointSessions("node"))
+        self.catalog = Catalog.of([deployment(ADDRESS, deployment_id=deployment_id)])
+
+    def make_invoker(self, options=None):
+        return Invoker(self.host, self.sessions, lambda: self.catalog, term=self.term)
+
+    def connect(self, worker: Worker) -> None:
+        def exchange() -> None:
+            while (message := app.take()) is not None:
+                node.receive(message)
+            while (message := node.take()) is not None:
+                app.receive(message)
+
+        def wake() -> None:
+            asyncio.get_running_loop().call_soon(exchange)
+
+        app = Session(worker.handlers, worker.environment, "sdk", wake, worker.sessions)
+        worker.sessions.append(app)
+        node = self.sessions.workers_of("v1").accept(worker.name, "", wake)
+        exchange()
+
+    def inherit(self) -> bytes:
+        row = self.row()
+        self.host.rows[row.id] = row
+        self.invoker.start(StartAttempt(row, is_inherited=True))
+        return row.id
+
+
+@pytest.fixture
+async def lead(monkeypatch):
+    monkeypatch.setattr(workers, "RECONNECT_SECONDS", 0)
+    leaders = []
+
+    def lead(term: LeaderTerm, *connected: Worker, **options) -> Leader:
+        leaders.append(leader := Leader(term, **options))
+        for worker in connected:
+            leader.connect(worker)
+        return leader
+
+    yield lead
+    for leader in leaders:
+        leader.invoker.close()
+        await leader.sessions.close()
+
+
+async def test_a_late_worker_drops_the_result_of_a_step_that_the_log_never_had(lead):
+    """Otherwise it would wait for an adoption until its shutdown_deadline."""
+    late, other = Worker("late"), Worker("other")
+    old = lead(LeaderTerm(), late)
+    old.start(old.row())
+    await until(lambda: old.host.submitted)
+    late.sessions.pop().close()
+    assert late.steps.detached.awaits_adoption
+
+    new = lead(LeaderTerm(), other)
+    new.inherit()
+    await until(lambda: other.begun)
+    new.connect(late)
+    await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
+
+
+async def test_no_worker_begins_a_step_for_a_leader_that_has_been_replaced(lead):
+    both = Worker("a"), Worker("b")
+    old, new = lead(LeaderTerm(number=1), *both), lead(LeaderTerm(number=2), *both)
+    new.inherit()
+    await until(lambda: new.host.submitted)
+    for _ in both:
+        await old.commands(old.start(old.row()))
+    assert sum(len(worker.begun) for worker in both) == 1
+
+
+async def test_a_new_leader_ends_the_attempts_of_its_predecessor_and_adopts_their_steps(lead):
+    worker = Worker("a")
+    old, new = lead(LeaderTerm(number=1), worker), lead(LeaderTerm(number=2), worker)
+    await old.commands(old.start(old.row()))
+    await old.commands(old.start(old.row()))
+    await new.commands(new.inherit())
+    assert (worker.sessions[0].calls, len(worker.begun), worker.steps.detached.awaits_adoption) == (0, 2, True)
+
+
+@pytest.mark.parametrize(
+    ("term", "deployment_id"),
+    [(LeaderTerm(1, 0, 1), "dp_1"), (LeaderTerm(0, 1, 1), "dp_1"), (LeaderTerm(0, 0, 1), "dp_2")],
+    ids=["another partition", "a restored copy", "another cluster"],
+)
+async def test_the_terms_of_other_logs_are_unrelated(lead, term, deployment_id):
+    worker = Worker("a")
+    first, second = lead(LeaderTerm(number=2), worker), lead(term, worker, deployment_id=deployment_id)
+    await first.commands(first.start(first.row()))
+    second.row()  # Its invocations have other ids.
+    await second.commands(second.start(second.row()))
+    assert len(worker.begun) == 2

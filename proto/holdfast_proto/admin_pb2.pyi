@@ -3536,6 +3536,8 @@ class Trouble(_message.Message):
         """Due times passed during an outage and were not caught up."""
         OVERLOADED: Trouble._Kind.ValueType  # 11
         """New invocations of the service are refused with 429."""
+        STRANDED: Trouble._Kind.ValueType  # 12
+        """The version of these invocations has lost its workers, and the version in use can't continue them."""
         CLUSTER_PAUSED: Trouble._Kind.ValueType  # 20
         """Partitions run no handler and fire no timer until ResumeCluster."""
 
@@ -3563,6 +3565,8 @@ class Trouble(_message.Message):
     """Due times passed during an outage and were not caught up."""
     OVERLOADED: Trouble.Kind.ValueType  # 11
     """New invocations of the service are refused with 429."""
+    STRANDED: Trouble.Kind.ValueType  # 12
+    """The version of these invocations has lost its workers, and the version in use can't continue them."""
     CLUSTER_PAUSED: Trouble.Kind.ValueType  # 20
     """Partitions run no handler and fire no timer until ResumeCluster."""
 

@@ -601,6 +601,7 @@ class Hello(_message.Message):
     WATCHES_THREADS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     FINDS_STEPS_FIELD_NUMBER: _builtins.int
+    CHECKS_JOURNALS_FIELD_NUMBER: _builtins.int
     ISOLATES_SUSPECTS_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
@@ -625,6 +626,8 @@ class Hello(_message.Message):
     """endpoint only: it understands Open.predecessor"""
     finds_steps: _builtins.bool
     """endpoint only: it answers FindSteps"""
+    checks_journals: _builtins.bool
+    """endpoint only: it answers CheckJournal"""
     isolates_suspects: _builtins.bool
     """endpoint only: it sends Running"""
     invitations: _builtins.bool
@@ -647,13 +650,14 @@ class Hello(_message.Message):
         watches_threads: _builtins.bool = ...,
         pipelines: _builtins.bool = ...,
         finds_steps: _builtins.bool = ...,
+        checks_journals: _builtins.bool = ...,
         isolates_suspects: _builtins.bool = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "concurrency", b"concurrency", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1322,6 +1326,80 @@ class FindSteps(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindSteps: _TypeAlias = FindSteps  # noqa: Y015
+
+@_typing.final
+class CheckJournal(_message.Message):
+    """0xFC25, node to endpoint, in place of Open; StartMessage and the journal follow. The endpoint replays the journal
+    without running a step or sending a command, and ends the stream with JournalChecked.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPEN_FIELD_NUMBER: _builtins.int
+    IS_SUSPENDED_FIELD_NUMBER: _builtins.int
+    WAITING_SIGNALS_FIELD_NUMBER: _builtins.int
+    WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
+    STARTED_STEPS_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_FIELD_NUMBER: _builtins.int
+    is_suspended: _builtins.bool
+    """the handler has come to a wait, and nothing that it awaits has arrived"""
+    has_failed: _builtins.bool
+    """the handler has failed since its last command"""
+    @_builtins.property
+    def open(self) -> Global___Open: ...
+    @_builtins.property
+    def waiting_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """what it awaits then, as in its Suspension"""
+
+    @_builtins.property
+    def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def started_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the steps that run at most once, were allowed to start and have no result"""
+
+    def __init__(
+        self,
+        *,
+        open: Global___Open | None = ...,
+        is_suspended: _builtins.bool = ...,
+        waiting_signals: _abc.Iterable[_builtins.int] | None = ...,
+        waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
+        started_steps: _abc.Iterable[_builtins.int] | None = ...,
+        has_failed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_failed", b"has_failed", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckJournal: _TypeAlias = CheckJournal  # noqa: Y015
+
+@_typing.final
+class JournalChecked(_message.Message):
+    """0xFC26, endpoint to node, the last frame of a CheckJournal's stream."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FITS_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
+    fits: _builtins.bool
+    """this code can continue the invocation"""
+    difference: _builtins.str
+    """otherwise why not, for operators; without the invocation's id"""
+    def __init__(
+        self,
+        *,
+        fits: _builtins.bool = ...,
+        difference: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "fits", b"fits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JournalChecked: _TypeAlias = JournalChecked  # noqa: Y015
 
 @_typing.final
 class StepReport(_message.Message):

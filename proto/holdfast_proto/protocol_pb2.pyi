@@ -1583,6 +1583,7 @@ class IssuedAt(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     READ_SIGNALS_FIELD_NUMBER: _builtins.int
+    DRAWS_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -1593,6 +1594,8 @@ class IssuedAt(_message.Message):
     """of a Run: what tells it from other steps with its name; a codec encodes it"""
     read_signals: _builtins.int
     """in an Output: how many of the journal's named signals the handler has read"""
+    draws: _builtins.bytes
+    """of a Run, once the handler has drawn random values: how many, and which of them the step got"""
     def __init__(
         self,
         *,
@@ -1601,10 +1604,11 @@ class IssuedAt(_message.Message):
         rules: _builtins.int = ...,
         step: _builtins.bytes = ...,
         read_signals: _builtins.int | None = ...,
+        draws: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "read_signals", b"read_signals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__read_signals: _TypeAlias = _typing.Literal["read_signals"]  # noqa: Y015
     _WhichOneofArgType__read_signals: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals"]  # noqa: Y015

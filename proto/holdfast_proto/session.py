@@ -104,6 +104,7 @@ class Limits(msgspec.Struct, frozen=True):
     isolates_suspects: bool = False  # Whether an app sends Running.
     invitations: bool = False  # Whether it understands Waiting, Invite and Capacity.
     concurrency: int = 0  # The most handlers that an app runs at once; 0 if it sets no number.
+    checks_journals: bool = False  # Whether an app answers CheckJournal.
 
 
 class StreamUser(Protocol):
@@ -383,6 +384,7 @@ class Session(Flow):
             isolates_suspects=own.isolates_suspects,
             invitations=own.invitations,
             concurrency=own.concurrency,
+            checks_journals=own.checks_journals,
         )
         self._unexpected_logged = False
         self._own_silence_ms: int | None = None  # An announcement that waits for `take`.
@@ -571,6 +573,7 @@ class Session(Flow):
             hello.isolates_suspects,
             hello.invitations,
             hello.concurrency,
+            hello.checks_journals,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)

@@ -29,6 +29,8 @@ JOURNAL_SHAPE_METADATA = "holdfast.journal_shape"
 """Metadata of a service. Deployments that declare the same value can replay each other's journals of that service, so
 an invocation whose own deployment can't be reached moves to the latest one.
 """
+PINNED_METADATA = "holdfast.pinned"
+"""Metadata of a service or handler: "true" if its invocations move to another version only on an operator's request."""
 
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""

@@ -29,7 +29,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import removed_key, shipped_key
 
-_PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.RestartInvocation)
+_PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.MoveInvocation, c.RestartInvocation)
 
 
 class Replay:

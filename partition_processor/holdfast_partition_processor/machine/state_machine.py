@@ -36,6 +36,7 @@ from holdfast_partition_processor.machine.invocation.lifecycle import (
 from holdfast_partition_processor.machine.invocation.operations import (
     apply_edit_state,
     apply_kill,
+    apply_move,
     apply_pause,
     apply_purge,
     apply_resume,
@@ -149,6 +150,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.PutDocument: apply_put_document,
     c.PauseInvocation: apply_pause,
     c.ResumeInvocation: apply_resume,
+    c.MoveInvocation: apply_move,
     c.RestartInvocation: apply_restart,
     c.PutSchedule: apply_put_schedule,
     c.DropSchedule: apply_drop_schedule,

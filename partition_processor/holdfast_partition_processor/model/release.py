@@ -46,7 +46,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
         c.SetPartitionPaused, c.SettleLimit,
     ),
-    4: (c.SetVersionUse,),
+    4: (c.SetVersionUse, c.MoveInvocation),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""

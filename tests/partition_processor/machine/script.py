@@ -369,6 +369,12 @@ def _resume(world: World, words: list[str]) -> c.ResumeInvocation:
     return c.ResumeInvocation(world.id_of(name), options.get("dp", ""), int(options.get("request", 0)))
 
 
+def _move(world: World, words: list[str]) -> c.MoveInvocation:
+    (name, source, deployment), options = options_of(words)
+    numbers = (int(options[each]) for each in ("incarnation", "attempt", "commands"))
+    return c.MoveInvocation(world.id_of(name), deployment, source, *numbers)
+
+
 def _configure(world: World, words: list[str]) -> c.ConfigureService:
     """``configure counter/add retry_max_attempts=3``; all values are numbers."""
     (name,), options = options_of(words)
@@ -444,6 +450,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "put-document": _put_document,
     "pause": lambda world, words: c.PauseInvocation(*world.identified(words)),
     "resume": _resume,
+    "move": _move,
     "restart": World.restart,
     "schedule": World.schedule,
     "unschedule": World.unschedule,

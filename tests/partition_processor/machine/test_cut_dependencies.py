@@ -16,6 +16,7 @@ PINS = [
     c.Effects(CALL.id, 1, (), "dp_2"),
     c.AttemptFailed(CALL.id, 1, c.Failure(500, ""), c.Pause(), "dp_2"),
     c.ResumeInvocation(CALL.id, "dp_2"),
+    c.MoveInvocation(CALL.id, "dp_2", "dp_1", 1, 1, 1),
     c.RestartInvocation(CALL.id, invoke(2, key=1 << 63).id, deployment="dp_2"),
 ]
 JOB_ITEMS = [c.RunJobItem("job", CALL.id, 1_000, action) for action in PINS[2:]]

@@ -207,6 +207,7 @@ commands = st.one_of(
     st.builds(c.RunSchedule, ids, times, resolved, small),
     st.builds(c.PauseSchedule, ids, st.booleans(), small),
     st.builds(c.ResumeInvocation, ids, texts, small),
+    st.builds(c.MoveInvocation, ids, texts, texts, small, small, small),
     st.builds(c.RestartInvocation, ids, ids, small | numbers, texts, small),
     st.builds(c.SetLimitRule, texts, st.none() | st.just(LimitRule(Limit(1))), small, st.none() | small),
     st.builds(c.ChangeLimit, limit_ids, small | numbers, limits, limits),

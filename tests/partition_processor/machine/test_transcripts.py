@@ -49,6 +49,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.ConfigureService: "configure ",
         c.PauseInvocation: "pause ",
         c.ResumeInvocation: "resume ",
+        c.MoveInvocation: "move ",
         c.RestartInvocation: "restart ",
         c.PutSchedule: "schedule ",
         c.DropSchedule: "unschedule ",

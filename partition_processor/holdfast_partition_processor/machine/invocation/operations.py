@@ -1,4 +1,4 @@
-"""Operators' commands on invocations and state: kill, purge, edit state, pause and resume.
+"""Operators' commands on invocations and state: kill, purge, edit state, pause and resume; and the leader's move.
 
 ::
 
@@ -141,3 +141,13 @@ def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) ->
             return Outcome.DONE
         case _:
             assert_never(update.row.status)
+
+
+def apply_move(context: ApplyContext, command: c.MoveInvocation) -> None:
+    update = load(context, command.id)
+    if update is None or update.row.status in (Status.INVOKED, Status.COMPLETED):
+        return
+    row, checked = update.row, (command.source, command.incarnation, command.attempt, command.commands)
+    if (row.deployment, row.incarnation, row.attempt, row.commands) == checked:
+        update.deployment = command.deployment
+        update.save(context, row.status)

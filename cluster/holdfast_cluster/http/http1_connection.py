@@ -359,7 +359,7 @@ class Http1Connection(asyncio.Protocol):
             raise Refused(431, limits.too_many_headers())
         if self._phase is _IN_BODY:
             return  # Ignore trailers: a proxy that checked the headers has not seen them.
-        name = name.lower()
+        name, value = name.lower(), value.rstrip(b" \t")  # The parser strips only the space before a value.
         headers = self._headers
         headers[name] = headers[name] + VALUE_SEPARATORS.get(name, b", ") + value if name in headers else value
 

@@ -371,6 +371,10 @@ class Http2Connection(Http2Protocol):
                 self._forget(request)
         if not self._requests and now - self._idle_since > limits.idle_seconds_max:
             self.connection.close("the connection was idle for too long")
+        elif self.connection.is_inside_frame:
+            allowed = limits.body_seconds_max if self.connection.is_inside_data else limits.head_seconds_max
+            if now - self._last_received_at > allowed:
+                self.connection.close(f"a frame was left incomplete for {allowed:g} s", ErrorCode.PROTOCOL_ERROR)
 
     def finish(self) -> None:
         """Answer the pending requests, then close. Called when the server stops."""

@@ -402,6 +402,16 @@ class Connection:
     # ------------------------------------------------------------ for the owner
 
     @property
+    def is_inside_data(self) -> bool:
+        """Whether the bytes received so far end inside the payload of a DATA frame."""
+        return self._data_left > 0
+
+    @property
+    def is_inside_frame(self) -> bool:
+        """Whether the bytes received so far end inside a frame or a header block, which holds up all streams."""
+        return bool(self._data_left or self._missing or self._block_of)
+
+    @property
     def has_capacity(self) -> bool:
         """Whether a client may open a stream now."""
         return self.client and not self.draining and not self.closed and len(self.streams) < self._streams_max

@@ -304,6 +304,27 @@ async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
     assert client.goaway_code == ErrorCodes.NO_ERROR
 
 
+@quick(head_seconds_max=0.1, body_seconds_max=0.1)
+@pytest.mark.parametrize(
+    "unfinished",
+    [
+        pytest.param(b"\0\0", id="frame header"),
+        pytest.param(b"\0\0\x08\x06\0\0\0\0\0hold", id="PING"),
+        pytest.param(b"\0\0\x01\x01\0\0\0\0\x05\x83", id="HEADERS without CONTINUATION"),
+        pytest.param(b"\0\0\x09\0\0\0\0\0\x03part", id="DATA"),
+    ],
+)
+async def test_a_client_that_stops_inside_a_frame_is_disconnected(
+    client: Client, handler: ScriptedHandler, unfinished: bytes
+) -> None:
+    client.ask("/hold")  # With a pending request, the connection is not idle.
+    await client.answer(client.ask("/echo"))
+    client.writer.write(unfinished)
+    await until(lambda: client.closed)
+    assert client.goaway_code == ErrorCodes.PROTOCOL_ERROR
+    await until(lambda: handler.disconnected == [b"/hold"])
+
+
 async def test_a_stopping_server_answers_pending_requests_and_refuses_new_ones(
     client: Client, server: HttpServer, handler: ScriptedHandler
 ) -> None:

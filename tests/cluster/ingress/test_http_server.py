@@ -220,6 +220,14 @@ async def test_trailers_are_not_treated_as_headers(server: HttpServer, handler: 
         )
 
 
+async def test_space_around_a_value_is_not_part_of_it(server: HttpServer, handler: ScriptedHandler) -> None:
+    for count in range(1, 5):  # The later requests are served from the cache of heads.
+        async with connect(server.port) as client:
+            client.send(b"GET /hold HTTP/1.1\r\nhost: x\r\nidempotency-key:\t a b \t\r\nx-a: 1 \r\nx-a: 2 \r\n\r\n")
+            await handler.wait_for(count)
+            assert handler.held[-1][0].headers == {b"host": b"x", b"idempotency-key": b"a b", b"x-a": b"1, 2"}
+
+
 async def test_continue_is_sent_before_the_body_is_expected(server: HttpServer) -> None:
     async with connect(server.port) as client:
         client.send(b"POST /e HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n")

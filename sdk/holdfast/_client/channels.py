@@ -19,18 +19,21 @@ from holdfast_proto import text
 class AuthorizedChannel:
     """A channel that adds the token to every call. gRPC's call credentials need TLS, which a proxy may be handling."""
 
-    def __init__(self, channel: grpc.aio.Channel, token: str) -> None:
+    def __init__(self, channel: grpc.aio.Channel, credentials: Credentials) -> None:
         self._channel = channel
-        self._metadata = (("authorization", f"Bearer {token}"),)
+        self._credentials = credentials
 
     def unary_unary(self, *names: Any, **options: Any) -> Any:
-        return partial(self._channel.unary_unary(*names, **options), metadata=self._metadata)
+        return partial(self._call, self._channel.unary_unary(*names, **options))
 
     def unary_stream(self, *names: Any, **options: Any) -> Any:
-        return partial(self._channel.unary_stream(*names, **options), metadata=self._metadata)
+        return partial(self._call, self._channel.unary_stream(*names, **options))
 
     def stream_stream(self, *names: Any, **options: Any) -> Any:
-        return partial(self._channel.stream_stream(*names, **options), metadata=self._metadata)
+        return partial(self._call, self._channel.stream_stream(*names, **options))
+
+    def _call(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        return method(*args, metadata=(("authorization", f"Bearer {self._credentials.current_token()}"),), **options)
 
 
 def open_channel(address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> grpc.aio.Channel:
@@ -69,4 +72,4 @@ def authorized(channel: grpc.aio.Channel, credentials: Credentials) -> grpc.aio.
     """Return a channel for stubs that sends the token, if any. `AuthorizedChannel` has all methods that stubs use."""
     if credentials.token is None:
         return channel
-    return cast("grpc.aio.Channel", AuthorizedChannel(channel, credentials.token))
+    return cast("grpc.aio.Channel", AuthorizedChannel(channel, credentials))

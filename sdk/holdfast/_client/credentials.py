@@ -5,6 +5,7 @@ They consist of a certificate authority (CA), which verifies the nodes over TLS,
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,10 +15,30 @@ from holdfast_proto import text
 SYSTEM = "system"
 
 
+class _TokenFile:
+    """A file with a token, which may be replaced at any time."""
+
+    def __init__(self, path: str) -> None:
+        """Raises OSError or Unreadable."""
+        self._path = os.path.abspath(path)  # Links are not resolved, because Kubernetes replaces a secret's link.
+        self._last = self._stamp(), text.read_secret(self._path)
+
+    def token(self) -> str:
+        """Return the file's token, or the previous one while the file is missing or empty."""
+        with contextlib.suppress(OSError, text.Unreadable):  # It is being replaced; the next call reads it again.
+            if (stamp := self._stamp()) != self._last[0]:
+                self._last = stamp, text.read_secret(self._path)
+        return self._last[1]
+
+    def _stamp(self) -> tuple[int, int, int]:
+        file = os.stat(self._path)
+        return file.st_ino, file.st_ctime_ns, file.st_size
+
+
 @dataclass(frozen=True, slots=True)
 class Credentials:
     """The CA and token of a client. By default, clients read them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN
-    or HOLDFAST_TOKEN_FILE.
+    or HOLDFAST_TOKEN_FILE. That file is read again when it changes.
     """
 
     ca: str | None = None
@@ -26,12 +47,21 @@ class Credentials:
     """
     token: str | None = field(default=None, repr=False)
     """An access token created by `holdfast token`."""
+    _file: _TokenFile | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> Credentials:
         """Read the credentials from the environment. Raises OSError if the token file can't be read."""
         given = os.environ if environment is None else environment
-        token, file = given.get("HOLDFAST_TOKEN"), given.get("HOLDFAST_TOKEN_FILE")
-        if not token and file:
-            token = text.read_secret(text.file_path(file))
-        return cls(given.get("HOLDFAST_CA") or None, text.secret(token) if token else None)
+        ca = given.get("HOLDFAST_CA") or None
+        token, path = given.get("HOLDFAST_TOKEN"), given.get("HOLDFAST_TOKEN_FILE")
+        if token or not path:
+            return cls(ca, text.secret(token) if token else None)
+        file = _TokenFile(text.file_path(path))
+        credentials = cls(ca, file.token())
+        object.__setattr__(credentials, "_file", file)
+        return credentials
+
+    def current_token(self) -> str | None:
+        """Return the token for a new request. It differs from ``token`` once the token's file has been replaced."""
+        return self.token if self._file is None else self._file.token()

@@ -51,7 +51,6 @@ class Dialer:
         """Without ``credentials``, those of the environment are used. Raises DefinitionError for unreadable ones."""
         self.seeds = [seed.target for seed in seeds]
         """The addresses that the worker was given."""
-        self._given = credentials
         try:
             self._credentials = credentials or Credentials.from_environment()
         except (OSError, text.Unreadable) as error:
@@ -85,13 +84,8 @@ class Dialer:
             raise OSError(f"{host} is not a valid host name") from None
 
     def metadata(self) -> list[tuple[bytes, bytes]]:
-        """Return the metadata that authenticates a call. A token file is read again, so that it can be replaced."""
-        if self._given is None:
-            try:
-                self._credentials = Credentials.from_environment()
-            except (OSError, text.Unreadable):
-                pass  # The file is being replaced; the next call reads it again.
-        token = self._credentials.token
+        """Return the metadata that authenticates a call."""
+        token = self._credentials.current_token()
         return [] if token is None else [(b"authorization", f"Bearer {token}".encode())]
 
     def explain(self, target: str, error: OSError | CallFailed) -> str:

@@ -4,12 +4,14 @@ import asyncio
 import logging
 import subprocess
 import sys
+from contextlib import asynccontextmanager, nullcontext
 
 import grpc
 import pytest
+from fastapi import FastAPI
 
 from examples.demo.processes import ROOT, free_ports
-from holdfast import Credentials, DefinitionError, Endpoint
+from holdfast import Client, Credentials, DefinitionError, Endpoint, IngressError, WorkerRefused
 from holdfast._worker.dialer import Dialer, parse_addresses
 from holdfast_proto import worker_pb2, worker_pb2_grpc
 from tests.cluster.real_node import start_node
@@ -104,6 +106,62 @@ async def test_a_wrong_token_or_certificate_is_refused_with_the_next_step(guarde
     assert "HOLDFAST_CA" in await refusal(node, "wrong", service, credentials=stranger)
     by_name = f"localhost:{node.grpc}"
     assert "mismatch" in await refusal(node, "wrong", service, credentials=guarded.shop, connect=by_name)
+
+
+@pytest.mark.parametrize("situation", ["accepted", "refused", "outage"])
+async def test_a_web_app_fails_to_start_only_if_its_worker_is_refused(guarded, monkeypatch, situation):
+    monkeypatch.setattr("holdfast.endpoint.ADMISSION_SECONDS_MAX", 0.1 if situation == "outage" else 60)
+    endpoint = Endpoint(
+        [labelled("shop.web", "a")],
+        version="web",
+        connect=f"127.0.0.1:{free_ports(1)}" if situation == "outage" else guarded.node.address,
+        credentials=guarded.other if situation == "refused" else guarded.shop,
+    )
+
+    @asynccontextmanager
+    async def lifespan(api):
+        async with endpoint.running():
+            yield
+
+    events, sent = iter(["lifespan.startup", "lifespan.shutdown"]), []
+
+    async def receive():
+        return {"type": next(events)}
+
+    async def send(message):
+        sent.append((message["type"], endpoint.is_ready))
+
+    with pytest.raises(WorkerRefused, match="may not serve") if situation == "refused" else nullcontext():
+        await FastAPI(lifespan=lifespan)({"type": "lifespan"}, receive, send)
+    outcome = "failed" if situation == "refused" else "complete"
+    assert sent[0] == (f"lifespan.startup.{outcome}", situation == "accepted")
+
+
+async def test_a_client_follows_its_token_file(guarded, tmp_path):
+    """The file is a link that is replaced, as in a secret that Kubernetes mounts."""
+    link = tmp_path / "token"
+
+    def mount(name, content):
+        (tmp_path / name).write_text(content)
+        (tmp_path / "next").symlink_to(name)
+        (tmp_path / "next").replace(link)
+
+    mount("first", guarded.other.token)
+    credentials = Credentials.from_environment({"HOLDFAST_CA": guarded.files.ca, "HOLDFAST_TOKEN_FILE": str(link)})
+    service = labelled("shop.rotated", "a")
+    async with (
+        worker(guarded.node, "rotated", service, credentials=guarded.shop),
+        Client(guarded.node.address, credentials=credentials) as client,
+    ):
+        for request in (client.call_by_name, client.send_by_name):
+            with pytest.raises(IngressError) as refused:
+                await request("shop.rotated", "who")
+            assert refused.value.code == 403
+        mount("second", f"{guarded.ingress.token}\n")
+        assert await client.call_by_name("shop.rotated", "who") == "a"
+        for interrupt in (lambda: link.write_text(""), link.unlink):  # The last token stays in use meanwhile.
+            interrupt()
+            assert await (await client.send_by_name("shop.rotated", "who")).result() == "a"
 
 
 @pytest.mark.slow

@@ -94,7 +94,7 @@ LIMITS = HttpLimits(
 def quick(**seconds_max: float) -> pytest.MarkDecorator:
     """Shorten only these timeouts for a test. If all were short, a busy machine would hit the wrong one by chance."""
     limits = replace(LIMITS, **seconds_max)  # type: ignore[arg-type]
-    return pytest.mark.parametrize("limits", [limits], ids=list(seconds_max))
+    return pytest.mark.parametrize("limits", [limits], ids=["-".join(seconds_max)])
 
 
 class ScriptedHandler:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import sys
 import threading
 import time
 from base64 import b64decode
@@ -24,6 +25,7 @@ from holdfast import (
 )
 from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
+from tests.system.http_apps import lambda_runtime
 from tests.system.restate.test_official_sdks import AWS
 from tests.waiting import eventually
 
@@ -209,3 +211,41 @@ def test_the_log_level_applies_although_the_runtime_has_installed_a_handler(monk
         patch.setattr(logging, "root", root)
         aws_lambda.handler([shop])
     assert root.level == level
+
+
+FUNCTION = """
+from holdfast import Context, Service, aws_lambda
+
+orders = Service("orders")
+
+@orders.handler
+async def place(ctx: Context, item: str) -> str:
+    ctx.log.info("accepted %s", item)
+    return await ctx.run(str.upper, item)
+
+@orders.handler
+async def hoard(ctx: Context) -> None:
+    for _ in range(3):
+        await ctx.run(lambda: "x" * 2_000_000, name="load")
+
+handler = aws_lambda.handler([orders])
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="awslambdaric runs on Linux only")
+@pytest.mark.parametrize("log_format", ["Text", "JSON"])
+def test_a_function_in_the_real_runtime(node, platform, tmp_path, monkeypatch, log_format):
+    with lambda_runtime.running(tmp_path, FUNCTION, {"AWS_LAMBDA_LOG_FORMAT": log_format}) as function:
+        monkeypatch.setattr(platform, "function", function)
+        node.done("deployments", "register", ARN.replace("shop", f"orders-{log_format}"))
+        invocation = node.done("send", "orders/place", '"thé"')
+        assert json.loads(node.done("invocations", "attach", invocation)) == "THÉ"
+        assert "accepted thé" in node.done("invocations", "describe", invocation, "--logs")
+        (line,) = (line for line in (tmp_path / "function.log").read_text().split("\n") if "accepted" in line)
+        assert "INFO" in line
+        if log_format == "JSON":
+            assert json.loads(line)["message"].endswith("accepted thé")
+            return
+        large = node.done("send", "orders/hoard")
+        text = eventually(lambda: "paused" in (why := node.done("invocations", "why", large)) and why, "it is paused")
+        assert "Lambda's limit is" in text

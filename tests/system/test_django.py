@@ -2,24 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import sys
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
+from io import StringIO
 from pathlib import Path
+from traceback import format_exception
 from types import SimpleNamespace
+from uuid import uuid4
 
 import django
 import pytest
 from django.conf import settings
+from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.test import override_settings
+from django.utils import timezone, translation
 
 from examples.demo.processes import Process, wait_until_healthy
-from holdfast import SyncClient, TerminalError
+from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError
 from holdfast.django import outbox
+from holdfast.django.connections import DatabaseConnections
+from holdfast.testing import Engine
 from tests.cluster.real_node import RealNode
+from tests.repository.documents import blocks
+from tests.repository.sources import ROOT
 from tests.system.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
@@ -69,6 +81,7 @@ def shop(database, tmp_path_factory):
         with SyncClient(address, codec=settings.HOLDFAST_CODEC()) as client:
             yield SimpleNamespace(
                 client=client,
+                site=site,
                 worker=site.endpoints[0],
                 node=RealNode(site.directory, site.node, grpc=site.port + 1),
                 services=import_module(f"{PROJECT}.shop.services"),
@@ -295,9 +308,271 @@ def test_a_task_that_is_cancelled_before_it_starts_fails_at_the_next_check(shop)
     reaches(waiting, "READY")
 
 
+def test_a_running_task_holds_no_connection_that_it_has_not_used(shop):
+    assert reaches(shop.tasks.open_connections.enqueue(), "SUCCESSFUL").return_value == []
+
+
+def test_only_the_workers_of_its_group_serve_a_queue(shop):
+    environment = {**shop.worker.environment, "HOLDFAST_VERSION": "release"}
+    command = [*MANAGE, "holdfast_worker", "--connect", shop.node.address, "--group", "gpu", "--processes", "1"]
+    gpu = Process("gpu", command, shop.site.directory / "gpu.log", environment)
+    render = shop.tasks.divide.using(queue_name="render")
+    early = render.enqueue(1, 1)
+    ordinary = reaches(shop.tasks.divide.enqueue(1, 1), "SUCCESSFUL")
+    reaches(early, "READY")
+    gpu.start()
+    try:
+        assert reaches(early, "SUCCESSFUL").worker_ids != ordinary.worker_ids
+        assert "serving django-tasks.default.gpu as a worker of version release+gpu\n" in gpu.log.read_text()
+        assert reaches(shop.tasks.divide.enqueue(1, 1), "SUCCESSFUL").worker_ids == ordinary.worker_ids
+    finally:
+        gpu.stop()
+    cancelled = render.using(run_after=datetime(2099, 1, 1, tzinfo=UTC)).enqueue(1, 1)
+    wait_until_sent()
+    (invocation,) = shop.client.find(task_id=cancelled.id)
+    shop.client.cancel(invocation.id)
+    with pytest.raises(TerminalError):
+        shop.client.attach(invocation.id)
+    shop.client.call_by_name("django-tasks.default", "reconcile_group", {"group": "gpu"})
+    reaches(cancelled, "FAILED")
+
+
+def test_an_unknown_group_is_refused(database):
+    with pytest.raises(CommandError, match="'tpu'"):
+        call_command("holdfast_worker", group="tpu")
+
+
+class Archive:
+    """Tasks in the database that has no outbox reader. The test delivers them to an engine on virtual time."""
+
+    def __init__(self):
+        from holdfast.django.models import TaskRecord
+        from holdfast.django.tasks import task_services
+
+        self.tasks = import_module(f"{PROJECT}.shop.tasks")
+        self.services = task_services
+        self.records = TaskRecord.objects.using("archive")
+
+    def engine(self):
+        return Engine(self.services(), interceptors=[DatabaseConnections()])
+
+    async def write(self, task, *args):
+        """Enqueue a task, and return its result and a function that delivers it, as the outbox reader would."""
+        result = await in_thread(lambda: task.enqueue(*args))
+        (stored,) = await in_thread(lambda: query("DELETE FROM holdfast_outbox RETURNING headers", using="archive"))
+        headers = {name: value for name, value in json.loads(stored).items() if name.startswith("x-")}
+
+        def deliver(engine):
+            return engine.options(headers=headers).send_by_name("django-tasks.default", "run", {"id": result.id})
+
+        return result, deliver
+
+    async def enqueue(self, engine, task, *args):
+        result, deliver = await self.write(task, *args)
+        return result, await deliver(engine)
+
+    async def status(self, result):
+        return await in_thread(lambda: self.records.get(id=result.id).status)
+
+    async def delete(self, result):
+        await in_thread(self.records.filter(id=result.id).delete)
+
+
+async def in_thread(function):
+    def call():
+        try:
+            return function()
+        finally:
+            connections.close_all()
+
+    return await asyncio.to_thread(call)
+
+
+def backend(queues=("default", "new"), **options):
+    options = {"DATABASE": "archive", "CONCURRENCY": 1, **options}
+    entry = {"BACKEND": "holdfast.django.tasks.Backend", "QUEUES": queues, "OPTIONS": options}
+    return override_settings(TASKS={"default": entry})
+
+
+@pytest.fixture
+def archive(plain_rows):
+    import_module(f"{PROJECT}.shop.tasks")
+    query("DELETE FROM holdfast_outbox RETURNING id", using="archive")
+    with backend():
+        yield Archive()
+
+
+@pytest.mark.parametrize("lacking", ["task", "queue", "parameter", "database"])
+async def test_a_task_waits_for_a_worker_that_can_run_it(archive, lacking):
+    tasks = archive.tasks
+    async with archive.engine() as engine:
+        task = tasks.divide.using(queue_name="new")
+        with ExitStack() as old_worker:
+            patch = old_worker.enter_context(pytest.MonkeyPatch.context())
+            result, deliver = await archive.write(task, 6, 3)
+            match lacking:
+                case "task":
+                    patch.delattr(tasks, "divide")
+                case "queue":
+                    old_worker.enter_context(backend(queues=["default"]))
+                case "parameter":
+                    patch.setattr(tasks, "divide", tasks.wait_for)
+                case "database":
+                    old_worker.enter_context(override_settings(SECRET_KEY="of another project"))
+                    patch.setattr("holdfast.django.tasks.runner.TaskRunner._records", lambda _: archive.records.none())
+            handle = await deliver(engine)
+            await engine.advance("5s")
+            assert await archive.status(result) == "READY"
+        await handle.result()
+        await in_thread(result.refresh)
+        assert (result.return_value, result.attempts, result.errors) == (2, 1, [])
+
+
+async def test_a_waiting_task_blocks_no_other_and_continues_on_the_new_version(archive, monkeypatch):
+    from holdfast.django.tasks.runner import TaskRunner, WrongWorker
+
+    class OldRunner(TaskRunner):
+        def _check_runnable(self, record, origin):
+            if record.task_path.endswith("divide"):
+                raise WrongWorker("unknown")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("holdfast.django.tasks.runner.TaskRunner", OldRunner)
+        engine = archive.engine()
+    async with engine:
+        unknown, waiting = await archive.enqueue(engine, archive.tasks.divide, 1, 1)
+        _, other = await archive.enqueue(engine, archive.tasks.open_connections)
+        await other.result()
+        await engine.deploy(archive.services())  # The old version keeps running.
+        await waiting.result()
+        assert await archive.status(unknown) == "SUCCESSFUL"
+
+
+async def test_a_task_that_no_worker_knows_fails_in_the_end(archive, monkeypatch):
+    monkeypatch.setattr("holdfast.django.tasks.runner.WAITING", RetryPolicy("1m", max_duration="2m"))
+    result, deliver = await archive.write(archive.tasks.divide, 1, 1)
+    monkeypatch.delattr(archive.tasks, "divide")
+    async with archive.engine() as engine:
+        with pytest.raises(TerminalError, match=r"no worker could run.*divide"):
+            await (await deliver(engine)).result()
+    assert await archive.status(result) == "FAILED"
+
+
+async def test_arguments_that_never_fitted_fail_at_once(archive):
+    async with archive.engine() as engine:
+        _, handle = await archive.enqueue(engine, archive.tasks.divide, 1)
+        with pytest.raises(TerminalError, match=r"^TypeError"):
+            await handle.result()
+
+
+async def test_deleting_its_record_withdraws_a_task(archive):
+    result, deliver = await archive.write(archive.tasks.divide, 1, 0)
+    await archive.delete(result)
+    async with archive.engine() as engine:
+        assert await (await deliver(engine)).result() is None
+
+
+def test_a_worker_of_another_project_does_not_discard_an_outcome(archive):
+    from holdfast.django.tasks.options import parse_options
+    from holdfast.django.tasks.origin import Origin
+    from holdfast.django.tasks.runner import Outcome, TaskRunner, WrongWorker
+
+    runner = TaskRunner("default", parse_options("default", {}, ()), object)
+    with pytest.raises(WrongWorker, match="SERVICE"):
+        runner.store(str(uuid4()), Outcome(), 1, True, Origin("another", arguments_fit=True))
+
+
+@pytest.mark.parametrize("is_kept", [True, False], ids=["same process", "another process"])
+async def test_the_signal_of_a_failed_task_is_sent_with_its_exception(archive, monkeypatch, is_kept):
+    from holdfast.django.tasks._api import signals
+
+    seen = []
+
+    def receiver(task_result, **_):
+        seen.append((task_result.status, sys.exception()))
+
+    monkeypatch.setattr("holdfast.django.tasks.outcome.EXCEPTIONS_MAX", int(is_kept))
+    signals.task_finished.connect(receiver)  # The reference is weak, so it ends with the test.
+    async with archive.engine() as engine:
+        for divisor in (0, 1):
+            await archive.enqueue(engine, archive.tasks.divide, 1, divisor)
+            await engine.settle()
+    (failed, error), succeeded = seen
+    assert (failed, isinstance(error, ZeroDivisionError), succeeded) == ("FAILED", is_kept, ("SUCCESSFUL", None))
+    assert "dividend / divisor" in "".join(format_exception(error))
+
+
+@pytest.mark.parametrize("handler", ["in_async_def", "in_def"])
+async def test_steps_see_the_language_and_time_zone_but_share_no_cache_client(database, handler):
+    service, own_cache = Service("mails"), caches["default"]
+
+    def plain() -> str:
+        assert caches["default"] is not own_cache
+        return f"{translation.gettext('Monday')} {timezone.get_current_timezone_name()}"
+
+    async def awaited() -> str:
+        return f"{translation.gettext('Monday')} {timezone.get_current_timezone_name()}"
+
+    @service.handler(retry=RetryPolicy(max_attempts=1))
+    async def in_async_def(ctx: Context) -> list[str]:
+        with translation.override("de"), timezone.override("Asia/Tokyo"):
+            inside = [await ctx.run(plain), await ctx.run(awaited)]
+        return [*inside, await ctx.run(plain)]
+
+    @service.handler(retry=RetryPolicy(max_attempts=1))
+    def in_def(ctx: Context) -> list[str]:
+        with translation.override("de"), timezone.override("Asia/Tokyo"):
+            inside = [ctx.run(plain).result(), ctx.run(awaited).result()]
+        return [*inside, ctx.run(plain).result()]
+
+    async with Engine([service], interceptors=[DatabaseConnections()]) as engine:
+        assert await engine.call_by_name("mails", handler) == ["Montag Asia/Tokyo", "Montag Asia/Tokyo", "Monday UTC"]
+
+
+def test_flush_empties_the_outbox_and_dumpdata_leaves_it_out(archive):
+    outbox.options(using="archive").send_by_name("notes", "add", "flushed")
+    dump = StringIO()
+    call_command("dumpdata", "holdfast", database="archive", use_base_manager=True, stdout=dump)
+    assert "flushed" not in dump.getvalue()
+    call_command("flush", database="archive", interactive=False, verbosity=0)  # as TransactionTestCase does
+    assert query("SELECT id FROM holdfast_outbox", using="archive") == []
+    assert len(query("SELECT producer FROM holdfast_outbox_reader", using="archive")) == 1
+
+
+@pytest.mark.parametrize(("root", "prefix"), [("", ""), ("/shop", "/shop"), ("/shop", ""), ("/", "/")])
+async def test_the_asgi_snippet_finds_the_handlers_under_a_root_path(database, root, prefix):
+    (snippet,) = (block.text for block in blocks(ROOT / "docs/asgi.md") if "django_application" in block.text)
+    to_django, sent = [], []
+
+    async def django_application(scope, receive, send):
+        to_django.append(scope["path"])
+
+    async def send(message):
+        sent.append(message)
+
+    greeter = Service("greeter")
+
+    @greeter.handler
+    async def greet(ctx: Context) -> None: ...
+
+    names = {"holdfast": import_module("holdfast"), "greeter": greeter}
+    names["get_asgi_application"] = lambda: django_application
+    import_module("holdfast.asgi")
+    exec(snippet, names)  # noqa: S102 - the manual's own code
+    for path in ("/holdfast/health", "/orders/holdfast/health"):
+        scope = {"type": "http", "method": "GET", "root_path": root, "path": prefix + path, "headers": []}
+        await names["application"](scope, None, send)
+    await names["handlers"].close()
+    assert (sent[0]["status"], to_django) == (200, [f"{prefix}/orders/holdfast/health"])
+
+
 @pytest.mark.parametrize(
     "options",
-    [{"RETRIES": 3}, {"RETRY": 3}, {"CONCURRENCY": 0}, {"DATABASE": "x"}, {"RETENTION": "x"}, {"SERVICE": "a b"}],
+    [
+        *({"RETRIES": 3}, {"RETRY": 3}, {"CONCURRENCY": 0}, {"DATABASE": "x"}, {"RETENTION": "x"}, {"SERVICE": "a b"}),
+        *({"WORKER_GROUPS": groups} for groups in (["render"], {"gpu": "render"}, {"gpu": ["x"]}, {"a b": ["render"]})),
+        {"WORKER_GROUPS": {"gpu": ["render"], "tpu": ["render"]}},
+    ],
 )
 def test_invalid_backend_options_are_refused_at_the_start(database, options, monkeypatch):
     from django.apps import apps

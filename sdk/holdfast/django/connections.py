@@ -2,20 +2,24 @@
 
 Django's connections belong to a thread. A plain ``def`` step is treated like a WSGI request: its thread is reused, so
 broken and expired connections are closed before and after it. An ``async def`` step is treated like an ASGI request:
-its queries run in a thread of its own, whose connections are closed when the step ends.
+its queries run in a thread of its own, whose connections are closed when the step ends. Both kinds see the language and
+the time zone that the handler has activated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import Context as VariableContext
+from contextvars import copy_context
 from traceback import walk_tb
 from typing import Any
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, _restore_context
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import Error, close_old_connections, connections, reset_queries
 from django.db.backends.signals import connection_created
+from django.utils import timezone, translation
 
 from holdfast._handler.diagnostics.location import caller, raise_location
 from holdfast._handler.invocation import CURRENT
@@ -49,6 +53,7 @@ class DatabaseConnections(Interceptor):
         # Both variables belong to this execution of the step. ThreadSensitiveContext is not used as a context manager,
         # because its exit waits for a running query, which would delay the step's timeout or cancellation.
         THREAD_SCOPE.set(_request_scope)
+        _adopt_locale()  # A plain def handler has activated it in its own thread.
         key = ThreadSensitiveContext()
         SyncToAsync.thread_sensitive_context.set(key)
         try:
@@ -61,7 +66,8 @@ class DatabaseConnections(Interceptor):
 
 
 @contextmanager
-def _request_scope() -> Iterator[None]:
+def _request_scope(variables: VariableContext) -> Iterator[None]:
+    variables.run(_adopt_locale)
     reset_queries()
     close_old_connections()
     try:
@@ -69,6 +75,26 @@ def _request_scope() -> Iterator[None]:
     finally:
         with _logging_close_errors():
             close_old_connections()
+
+
+def _adopt_locale() -> None:
+    """Activate the language and the time zone that another thread has activated in this context.
+
+    Django keeps them in asgiref's locals, which only the thread that set them can see. The other locals stay hidden,
+    because they include the clients of caches, which threads must not share.
+    """
+    language, zone = copy_context().run(_inherited_locale)
+    if language is None:
+        translation.deactivate_all()
+    elif language != translation.get_language():
+        translation.activate(language)
+    if zone is not timezone.get_current_timezone():
+        timezone.activate(zone)
+
+
+def _inherited_locale() -> tuple[str | None, Any]:
+    _restore_context(copy_context())  # This is how sync_to_async hands the locals to its thread.
+    return translation.get_language(), timezone.get_current_timezone()
 
 
 def _close_connections() -> None:

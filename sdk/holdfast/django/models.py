@@ -1,4 +1,6 @@
-"""The table of task results."""
+"""The tables of task results and of the outbox."""
+
+from typing import Any
 
 from django.db import models
 
@@ -24,3 +26,32 @@ class TaskRecord(models.Model):
     started_at = models.DateTimeField(null=True)
     last_attempted_at = models.DateTimeField(null=True)
     finished_at = models.DateTimeField(null=True, db_index=True)
+
+
+class _NoRows(models.Manager):
+    def get_queryset(self) -> Any:
+        return super().get_queryset().none()
+
+
+class OutboxRow(models.Model):
+    """Declares the table of `holdfast.outbox` to Django, so that ``flush`` and ``TransactionTestCase`` empty it.
+
+    Its manager finds no rows, because a fixture that ``dumpdata`` has written would start their invocations again.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    service = models.TextField()
+    handler = models.TextField()
+    key = models.TextField(null=True)
+    body = models.TextField(null=True)
+    data = models.BinaryField(null=True)
+    headers = models.TextField(null=True)
+    position = models.BigIntegerField(null=True)
+    refused = models.TextField(null=True)
+
+    objects = _NoRows()
+
+    class Meta:
+        db_table = "holdfast_outbox"
+        base_manager_name = "objects"
+        default_permissions = ()

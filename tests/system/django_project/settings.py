@@ -36,6 +36,10 @@ DATABASES["persistent"] = {
 }
 BACKEND = "holdfast.django.tasks.Backend"
 TASKS = {
-    "default": {"BACKEND": BACKEND, "QUEUES": ["default", "série"], "OPTIONS": {"CONCURRENCY": 1}},
+    "default": {
+        "BACKEND": BACKEND,
+        "QUEUES": ["default", "série", "render"],
+        "OPTIONS": {"CONCURRENCY": 1, "WORKER_GROUPS": {"gpu": ["render"]}},
+    },
     "retrying": {"BACKEND": BACKEND, "OPTIONS": {"RETRY": RetryPolicy(0.01, max_attempts=3), "RETENTION": "1d"}},
 }

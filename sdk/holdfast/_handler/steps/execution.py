@@ -35,9 +35,9 @@ from holdfast._handler.steps.step import CANCELLED, Step, StepDone
 from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
 from holdfast.errors import UsageError
 
-THREAD_SCOPE: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("holdfast_thread_scope")
-"""Creates a context manager that a plain ``def`` step runs in. Interceptors run on the event loop, so they set this to
-manage resources that belong to the step's thread."""
+THREAD_SCOPE: ContextVar[Callable[[Context], AbstractContextManager[None]]] = ContextVar("holdfast_thread_scope")
+"""Creates a context manager that a plain ``def`` step runs in, from the step's context variables. Interceptors run on
+the event loop, so they set this to manage resources that belong to the step's thread."""
 
 ON_PROGRESS: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_on_progress", default=None)
 """Restarts the heartbeat timeout of the execution that runs in this context, if it has one."""
@@ -134,7 +134,7 @@ class _ThreadCall:
         process = getpid()
         try:
             if THREAD_SCOPE in context:
-                with context[THREAD_SCOPE]():
+                with context[THREAD_SCOPE](context):
                     self.value = context.run(step.function, *step.args, **kwargs)
             else:
                 self.value = context.run(step.function, *step.args, **kwargs)

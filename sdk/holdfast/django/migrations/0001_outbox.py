@@ -1,12 +1,28 @@
-"""Creates the outbox's tables, unless they exist. They have no models, because `holdfast.outbox` defines them."""
+"""Creates the outbox's tables, unless they exist. `holdfast.outbox` defines them, not the model."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from django.db import migrations
+from django.db import migrations, models
 
 from holdfast import outbox
+
+OUTBOX_ROW = migrations.CreateModel(
+    name="OutboxRow",
+    fields=[
+        ("id", models.BigAutoField(primary_key=True, serialize=False)),
+        ("service", models.TextField()),
+        ("handler", models.TextField()),
+        ("key", models.TextField(null=True)),
+        ("body", models.TextField(null=True)),
+        ("data", models.BinaryField(null=True)),
+        ("headers", models.TextField(null=True)),
+        ("position", models.BigIntegerField(null=True)),
+        ("refused", models.TextField(null=True)),
+    ],
+    options={"db_table": "holdfast_outbox", "base_manager_name": "objects", "default_permissions": ()},
+)
 
 
 class CreateOutbox(migrations.RunSQL):
@@ -16,7 +32,7 @@ class CreateOutbox(migrations.RunSQL):
     """
 
     def __init__(self) -> None:
-        super().__init__("", migrations.RunSQL.noop)
+        super().__init__("", migrations.RunSQL.noop, state_operations=[OUTBOX_ROW])
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         vendor = schema_editor.connection.vendor

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from typing import Any
 from urllib.parse import urlencode
 
@@ -17,6 +16,7 @@ from django.utils import timezone
 from holdfast.django import outbox
 from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, normalize_json, signals, task_backends
 from holdfast.django.tasks.options import parse_options
+from holdfast.django.tasks.origin import Origin, accepts, project_id
 from holdfast.service import Service
 
 TASK_ATTRIBUTE_CHARACTERS_MAX = 200
@@ -37,12 +37,12 @@ class Backend(BaseTaskBackend):
         super().__init__(alias, params)
         if apps.apps_ready and not apps.is_installed("holdfast.django"):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] needs 'holdfast.django' in INSTALLED_APPS")
-        self._options = parse_options(alias, self.options)
+        self._options = parse_options(alias, self.options, self.queues)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         from holdfast.django.models import TaskRecord
         from holdfast.django.tasks.results import result_of
-        from holdfast.django.tasks.runner import QUEUE_HEADER, RUN_HANDLER, TaskRequest
+        from holdfast.django.tasks.runner import QUEUE_HEADER, RUN_HANDLER
 
         self.validate_task(task)
         record = TaskRecord(
@@ -58,12 +58,14 @@ class Backend(BaseTaskBackend):
         )
         result = result_of(record)  # A task that the worker could not import is refused here.
         attributes = {"task": task.module_path[-TASK_ATTRIBUTE_CHARACTERS_MAX:], "task_id": result.id}
+        database = self._options.database
         headers = {
+            **Origin(project_id(self.alias, database), accepts(task, args, kwargs)).headers(),
             QUEUE_HEADER: task.queue_name,
             "x-holdfast-priority": str(priority_level(task.priority)),
             "x-holdfast-attributes": urlencode(attributes),
         }
-        database = self._options.database
+        service = self._options.service_of(self._options.group_of_queue.get(task.queue_name))
         # Without USE_TZ, run_after is naive, and Django has set the process's time zone to TIME_ZONE.
         sender = outbox.options(
             using=database,
@@ -73,7 +75,7 @@ class Backend(BaseTaskBackend):
         )
         with transaction.atomic(using=database):
             record.save(using=database, force_insert=True)
-            sender.send_by_name(self._options.service, RUN_HANDLER, asdict(TaskRequest(result.id)))
+            sender.send_by_name(service, RUN_HANDLER, {"id": result.id})
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -89,11 +91,15 @@ class Backend(BaseTaskBackend):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         return result_of(record)
 
-    def service(self) -> Service:
-        """Return the service that runs this backend's tasks."""
+    @property
+    def worker_groups(self) -> list[str]:
+        return self._options.groups
+
+    def service(self, group: str | None = None) -> Service:
+        """Return the service that runs this backend's tasks on the ordinary workers, or on those of a worker group."""
         from holdfast.django.tasks.runner import TaskRunner
 
-        return TaskRunner(self.alias, self._options, type(self)).service
+        return TaskRunner(self.alias, self._options, type(self), group).service
 
 
 def priority_level(priority: int) -> int:
@@ -101,6 +107,7 @@ def priority_level(priority: int) -> int:
     return 1 + sum(priority < lowest for lowest in (50, 1, 0, -49))
 
 
-def task_services() -> list[Service]:
-    """Return a service for each Holdfast backend in the setting TASKS."""
-    return [backend.service() for backend in task_backends.all() if isinstance(backend, Backend)]
+def task_services(group: str | None = None) -> list[Service]:
+    """Return a service for each Holdfast backend in the setting TASKS, or for each that has the worker group."""
+    backends = [backend for backend in task_backends.all() if isinstance(backend, Backend)]
+    return [backend.service(group) for backend in backends if group is None or group in backend.worker_groups]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -14,6 +15,8 @@ from django.db import DEFAULT_DB_ALIAS
 from holdfast.handler import check_service_name
 from holdfast.retry_policy import RetryPolicy, to_ms
 
+_GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}")
+
 
 @dataclass(frozen=True, slots=True)
 class BackendOptions:
@@ -22,16 +25,30 @@ class BackendOptions:
     concurrency: int
     retry: RetryPolicy
     retention: timedelta
+    group_of_queue: Mapping[str, str]
+    """The worker group that serves a queue. The ordinary workers serve the queues that are not listed."""
+
+    @property
+    def groups(self) -> list[str]:
+        return sorted(set(self.group_of_queue.values()))
+
+    def service_of(self, group: str | None) -> str:
+        """Return the name of the service that a worker group serves. Nodes choose workers by the service."""
+        return self.service if group is None else f"{self.service}.{group}"
 
 
-def parse_options(alias: str, given: Mapping[str, Any]) -> BackendOptions:
-    """Return the options of the backend ``alias``, with their defaults. Raises ImproperlyConfigured."""
+def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str]) -> BackendOptions:
+    """Return the options of the backend ``alias``, with their defaults. Empty ``queues`` allow any name.
+
+    Raises ImproperlyConfigured.
+    """
     defaults: dict[str, Any] = {
         "SERVICE": f"django-tasks.{alias}",
         "DATABASE": DEFAULT_DB_ALIAS,
         "CONCURRENCY": 16,
         "RETRY": RetryPolicy(max_attempts=1),
         "RETENTION": "7d",
+        "WORKER_GROUPS": {},
     }
     options = {**defaults, **given}
     try:
@@ -43,12 +60,34 @@ def parse_options(alias: str, given: Mapping[str, Any]) -> BackendOptions:
             raise ValueError(f"CONCURRENCY must be a positive integer, got {options['CONCURRENCY']!r}")
         if not isinstance(options["RETRY"], RetryPolicy):
             raise TypeError(f"RETRY must be a holdfast.RetryPolicy, got {options['RETRY']!r}")
-        return BackendOptions(
+        parsed = BackendOptions(
             service=check_service_name(options["SERVICE"]),
             database=options["DATABASE"],
             concurrency=options["CONCURRENCY"],
             retry=options["RETRY"],
             retention=timedelta(milliseconds=to_ms(options["RETENTION"], "RETENTION")),
+            group_of_queue=_group_of_queue(options["WORKER_GROUPS"], queues),
         )
+        for group in parsed.groups:
+            check_service_name(parsed.service_of(group))
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
+    return parsed
+
+
+def _group_of_queue(groups: object, queues: Collection[str]) -> dict[str, str]:
+    """Invert the option WORKER_GROUPS. Raises TypeError, ValueError."""
+    if not isinstance(groups, Mapping):
+        raise TypeError(f"WORKER_GROUPS must be a dict such as {{'gpu': ['render']}}, got {groups!r}")
+    found: dict[str, str] = {}
+    for group, members in groups.items():
+        if not isinstance(group, str) or not _GROUP_NAME.fullmatch(group):
+            raise ValueError(f"the name of a worker group has up to 32 letters, digits, _ and -, got {group!r}")
+        if not isinstance(members, list | tuple | set | frozenset) or not members:
+            raise TypeError(f"WORKER_GROUPS[{group!r}] must be a list of queues, got {members!r}")
+        for queue in members:
+            if not isinstance(queue, str) or (queues and queue not in queues):
+                raise ValueError(f"WORKER_GROUPS[{group!r}] names the queue {queue!r}, which is not in QUEUES")
+            if found.setdefault(queue, group) != group:
+                raise ValueError(f"the queue {queue!r} is in two worker groups, {found[queue]!r} and {group!r}")
+    return found

@@ -3,6 +3,10 @@
 Running a task and storing its outcome are separate steps. So if the database is down when a task ends, only the storing
 is retried.
 
+A worker may get a task that only another one can run: it belongs to another release, or to another project. The
+invocation then backs off, which frees its place in the queue and shows the reason to operators, and takes a checkpoint,
+which lets it continue on the version that gets new work by then.
+
 The journals record only this module's steps, whatever the tasks' code is. The service declares that, so nodes move its
 invocations to the latest version when their own has no worker left.
 """
@@ -15,19 +19,22 @@ import os
 import socket
 from dataclasses import dataclass
 from itertools import count
-from traceback import format_exception
-from typing import Any
+from typing import Any, NoReturn
 
+from django.db import close_old_connections
 from django.utils import timezone
 
-from holdfast._values.wire import format_error, utf8_safe
+from holdfast._values.wire import format_error
 from holdfast.context import Context
 from holdfast.django.models import TaskRecord
 from holdfast.django.tasks._api import Status, base, normalize_json, signals
 from holdfast.django.tasks.options import BackendOptions
+from holdfast.django.tasks.origin import Origin, accepts, project_id
+from holdfast.django.tasks.outcome import Outcome, RecentExceptions
 from holdfast.django.tasks.results import result_of
 from holdfast.errors import Cancelled, TerminalError
 from holdfast.limit import Limit
+from holdfast.retry_policy import RetryPolicy, point_ms
 from holdfast.service import Service
 from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
@@ -41,71 +48,80 @@ JOURNAL_REVISION = 1
 MAINTENANCE_INTERVAL = "1h"
 RECONCILE_PAGE_RECORDS = 200
 """Records that one invocation checks, which bounds its journal."""
-SUMMARY_CHARACTERS_MAX = 1_000
+WAITING = RetryPolicy(1, factor=1.1, max_interval=60, max_duration="7d")
+"""How a task waits for a worker that can run it. Each pause is about a tenth of the wait so far."""
 
 
 @dataclass(frozen=True)
 class TaskRequest:
-    """The input of an invocation: the id of the task's record."""
+    """The input of an invocation: the id of the task's record, and what a checkpoint carries over."""
 
     id: str
+    attempt: int = 1
+    running_ms: int = 0
+    """The time that earlier attempts and their retries have taken, which counts against RETRY."""
+    waits: int = 0
+    """How many workers in a row could not run the task."""
+    waiting_since_ms: int | None = None
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """The recorded outcome of one attempt of a task."""
-
-    return_value: str = "null"
-    """The task's return value, as JSON."""
-    error: dict[str, str] | None = None
-    """The fields of a TaskError, if the attempt failed."""
-    summary: str = ""
-    """The error's type and message."""
-    is_terminal: bool = False
-
-    @classmethod
-    def of_error(cls, error: BaseException) -> Outcome:
-        fields = {
-            "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
-            "traceback": utf8_safe("".join(format_exception(error))),
-        }
-        summary = utf8_safe(format_error(error))[:SUMMARY_CHARACTERS_MAX]
-        return cls(error=fields, summary=summary, is_terminal=isinstance(error, TerminalError))
+class WrongWorker(Exception):
+    """This worker can't run a task, but another one may."""
 
 
 class TaskRunner:
-    """The service of a backend, with its handlers and steps. ``sender`` is the sender of Django's task signals."""
+    """A service of a backend, with its handlers and steps: that of a worker group, or of the ordinary workers.
 
-    def __init__(self, alias: str, options: BackendOptions, sender: type) -> None:
+    ``sender`` is the sender of Django's task signals.
+    """
+
+    def __init__(self, alias: str, options: BackendOptions, sender: type, group: str | None = None) -> None:
         self._alias = alias
         self._options = options
         self._sender = sender
+        self._exceptions = RecentExceptions()
         self.service = service = Service(
-            options.service,
+            options.service_of(group),
             documentation=f"Runs Django's task backend {alias!r}.",
             metadata={JOURNAL_SHAPE_METADATA: f"{JOURNAL_REVISION} {options.retry!r}"},  # The policy selects the steps.
         )
-        queue_limit = Limit(options.concurrency, f"{options.service}:{{headers.{QUEUE_HEADER}}}")
-        self._run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
+        queue_limit = Limit(options.concurrency, f"{service.name}:{{headers.{QUEUE_HEADER}}}")
+        self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
+        if group is not None:
+            return  # The ordinary workers do the maintenance, so a group needs workers only while it has tasks.
         self._reconcile_handler = service.handler(self.reconcile)
         service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)
         service.schedule(service.handler(self.purge), every=MAINTENANCE_INTERVAL)
+        self._reconcile_group_handler = service.handler(self.reconcile_group)
+        for each in options.groups:
+            service.schedule(
+                self._reconcile_group_handler,
+                every=MAINTENANCE_INTERVAL,
+                name=f"reconcile-{each}",
+                input={"group": each},
+            )
 
     async def run(self, ctx: Context, request: TaskRequest) -> None:
         """Run a task until it succeeds or its retries are used up."""
-        policy, started = self._options.retry, ctx.now()
-        for attempt in count(1):
+        policy, origin = self._options.retry, Origin.of_headers(ctx.headers)
+        started_ms = point_ms(ctx.now()) - request.running_ms
+        for attempt in count(request.attempt):
             outcome, is_final = None, False
             try:
-                if attempt > 1:
+                if attempt > request.attempt:
                     await ctx.sleep(policy.delay_ms(attempt - 1) / 1000)
-                outcome = await ctx.run(self.execute, request.id)
+                outcome = await ctx.run(self.execute, request.id, origin)
                 if outcome is None:
                     return
-                elapsed_ms = int((ctx.now() - started).total_seconds() * 1000)
-                is_final = outcome.error is None or outcome.is_terminal or policy.exhausted(attempt, elapsed_ms)
-                await ctx.run(self.store, request.id, outcome, attempt, is_final)
-            except TerminalError as error:  # The invocation was cancelled, or the outcome is too large.
+                now_ms = point_ms(ctx.now())
+                if outcome.needs_other_worker:
+                    if attempt > request.attempt:
+                        request = TaskRequest(request.id, attempt, now_ms - started_ms)
+                    await self._wait_for_other_worker(ctx, request, outcome.summary, now_ms)
+                is_exhausted = policy.exhausted(attempt, now_ms - started_ms)
+                is_final = outcome.error is None or outcome.is_terminal or is_exhausted
+                await ctx.run(self.store, request.id, outcome, attempt, is_final, origin)
+            except TerminalError as error:  # It was cancelled, no worker could run it, or the outcome is too large.
                 await ctx.run(self.store, request.id, outcome if outcome and is_final else Outcome.of_error(error))
                 raise
             if outcome.error is None:
@@ -113,59 +129,140 @@ class TaskRunner:
             if is_final:
                 raise TerminalError(outcome.summary)
 
+    async def _wait_for_other_worker(self, ctx: Context, request: TaskRequest, reason: str, now_ms: int) -> NoReturn:
+        """Back off, and start the invocation again. Raises TerminalError if it has waited for too long."""
+        waits, since_ms = request.waits + 1, request.waiting_since_ms or now_ms
+        if WAITING.exhausted(waits, now_ms - since_ms):
+            raise TerminalError(f"no worker could run the task within {WAITING.max_duration}: {reason}")
+        try:
+            await ctx.step(retry=RetryPolicy(WAITING.delay_ms(waits) / 1000, max_attempts=2))(wait_for_worker, reason)
+        except Cancelled:
+            raise
+        except TerminalError:
+            await ctx.checkpoint(TaskRequest(request.id, request.attempt, request.running_ms, waits, since_ms))
+        raise AssertionError("the step always fails, and nothing runs after a checkpoint")
+
     async def reconcile(self, ctx: Context, after_id: str | None = None) -> None:
         """Mark the tasks as failed whose invocation was killed, or cancelled before it started."""
+        if (last_id := await self._reconcile_page(ctx, self, after_id)) is not None:
+            ctx.send(self._reconcile_handler, last_id)
+
+    async def reconcile_group(self, ctx: Context, group: str, after_id: str | None = None) -> None:
+        """Like `reconcile`, for the invocations of a worker group."""
+        runner = TaskRunner(self._alias, self._options, self._sender, group)
+        if (last_id := await self._reconcile_page(ctx, runner, after_id)) is not None:
+            ctx.send(self._reconcile_group_handler, group, last_id)
+
+    async def _reconcile_page(self, ctx: Context, runner: TaskRunner, after_id: str | None) -> str | None:
+        """Check a page of records against the invocations of ``runner``. Return its last id if more may follow."""
         page = await ctx.run(self.unfinished_ids, after_id)
         for result_id in page:
             try:
-                await ctx.output(self._run_handler, idempotency_key=result_id)
+                await ctx.output(runner.run_handler, idempotency_key=result_id)
             except Cancelled:  # This invocation was cancelled; the failure of another one is a plain TerminalError.
                 raise
             except TerminalError as error:
                 await ctx.run(self.store, result_id, Outcome.of_error(error))
-        if len(page) == RECONCILE_PAGE_RECORDS:
-            ctx.send(self._reconcile_handler, page[-1])
+        return page[-1] if len(page) == RECONCILE_PAGE_RECORDS else None
 
     async def purge(self, ctx: Context) -> int:
         """Delete the results that are older than the retention, and return their number."""
         return await ctx.run(self.delete_expired)
 
-    def execute(self, result_id: str) -> Outcome | None:
+    def execute(self, result_id: str, origin: Origin) -> Outcome | None:
         """Mark the task as running and call it. Return None if its record is finished or has been deleted."""
-        record = self._unfinished(result_id).first()
-        if record is None:
-            return None
+        try:
+            record = self._find_unfinished(result_id, origin)
+            if record is None:
+                return None
+            self._check_runnable(record, origin)
+        except WrongWorker as error:
+            return Outcome.of_error(error, needs_other_worker=True)
         now = timezone.now()
         worker_ids = json.dumps([*json.loads(record.worker_ids), f"{socket.gethostname()}:{os.getpid()}"])
         changes = {"status": Status.RUNNING, "started_at": record.started_at or now, "last_attempted_at": now}
         if not self._update(record, **changes, worker_ids=worker_ids):
             return None
+        result = result_of(record)
+        signals.task_started.send_robust(self._sender, task_result=result)
+        close_old_connections()  # A pool gets its connection back until the task makes a query of its own.
         try:
-            result = result_of(record)
-            signals.task_started.send_robust(self._sender, task_result=result)
             context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
             return Outcome(json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs))))
         except BaseException as error:
             logger.warning("task %s (%s) raised an exception", record.task_path, result_id, exc_info=error)
-            return Outcome.of_error(error)
+            outcome = Outcome.of_error(error)
+            self._exceptions.keep(result_id, outcome, error)
+            return outcome
 
-    def store(self, result_id: str, outcome: Outcome, attempt: int | None = None, is_final: bool = True) -> None:
-        """Store an outcome; a second time changes nothing. Only a final outcome may lack the attempt's number."""
-        record = self._unfinished(result_id).first()
+    def _find_unfinished(self, result_id: str, origin: Origin | None) -> TaskRecord | None:
+        """Return the record unless it is finished or deleted. Raises WrongWorker if it may be in another database."""
+        record: TaskRecord | None = self._records().filter(id=result_id).first()
+        if record is not None:
+            return record if record.finished_at is None else None
+        if origin is None:
+            return None
+        if origin.project != project_id(self._alias, self._options.database):
+            raise WrongWorker(
+                f"task {result_id} is not in this worker's database, and may belong to another project that uses the "
+                f"service {self.service.name}; give each project its own SERVICE in TASKS[{self._alias!r}]['OPTIONS']. "
+                "If the task's record was deleted, cancel the invocation"
+            )
+        logger.warning("task %s is withdrawn, because its record has been deleted", result_id)
+        return None
+
+    def _check_runnable(self, record: TaskRecord, origin: Origin) -> None:
+        """Raise WrongWorker if this release lacks the task, its queue or one of its parameters."""
+        try:
+            result = result_of(record)
+        except Exception as error:
+            raise WrongWorker(f"this worker can't load the task {record.task_path}: {format_error(error)}") from error
+        if origin.arguments_fit and not accepts(result.task, result.args, result.kwargs):
+            raise WrongWorker(f"the task {record.task_path} has other parameters here than where it was enqueued")
+
+    def store(
+        self,
+        result_id: str,
+        outcome: Outcome,
+        attempt: int | None = None,
+        is_final: bool = True,
+        origin: Origin | None = None,
+    ) -> None:
+        """Store an outcome; a second time changes nothing. Only a final outcome may lack the attempt's number.
+
+        With ``origin``, a worker of another project raises WrongWorker. Without, the invocation must end as a failure,
+        which `reconcile` finds.
+        """
+        record = self._find_unfinished(result_id, origin)
         if record is None:
+            self._exceptions.take(result_id, outcome)
             return
         earlier = json.loads(record.errors)[: None if attempt is None else attempt - 1]
         errors = json.dumps([*earlier, outcome.error] if outcome.error else earlier)
-        if not is_final:
-            self._update(record, status=Status.READY, errors=errors)
+        if is_final:
+            status = Status.FAILED if outcome.error else Status.SUCCESSFUL
+            changes = {"status": status, "return_value": outcome.return_value, "finished_at": timezone.now()}
+        else:
+            changes = {"status": Status.READY}
+        is_stored = self._update(record, **changes, errors=errors)
+        error = self._exceptions.take(result_id, outcome)
+        if is_stored and is_final:
+            self._send_finished(record, error)
+
+    def _send_finished(self, record: TaskRecord, error: BaseException | None) -> None:
+        """Send the signal while ``error`` is the current exception, where Django's logging and monitors look for it."""
+        try:
+            result = result_of(record)
+        except Exception:
+            logger.exception("task_finished is not sent, because task %s can't be loaded", record.task_path)
             return
-        status = Status.FAILED if outcome.error else Status.SUCCESSFUL
-        changes = {"status": status, "errors": errors, "return_value": outcome.return_value}
-        if self._update(record, **changes, finished_at=timezone.now()):
-            try:
-                signals.task_finished.send_robust(self._sender, task_result=result_of(record))
-            except Exception:
-                logger.exception("task_finished is not sent, because task %s can't be loaded", record.task_path)
+        if error is None:
+            signals.task_finished.send_robust(self._sender, task_result=result)
+            return
+        try:
+            raise error
+        except BaseException:  # noqa: BLE001 - the task's exception is stored already
+            signals.task_finished.send_robust(self._sender, task_result=result)
 
     def unfinished_ids(self, after_id: str | None) -> list[str]:
         records = self._records().filter(finished_at=None).order_by("id")
@@ -180,11 +277,13 @@ class TaskRunner:
     def _records(self) -> Any:
         return TaskRecord.objects.using(self._options.database).filter(backend=self._alias)
 
-    def _unfinished(self, result_id: object) -> Any:
-        return self._records().filter(id=result_id, finished_at=None)
-
     def _update(self, record: TaskRecord, **changes: Any) -> bool:
         """Change the record in memory and in the database. Return False if it was finished or deleted meanwhile."""
         for name, value in changes.items():
             setattr(record, name, value)
-        return bool(self._unfinished(record.id).update(**changes))
+        return bool(self._records().filter(id=record.id, finished_at=None).update(**changes))
+
+
+def wait_for_worker(reason: str) -> None:
+    """Fail, so that the invocation backs off with the reason. A sleep would show none, and hold the queue's permit."""
+    raise WrongWorker(reason.removeprefix(f"{WrongWorker.__name__}: "))

@@ -2,6 +2,7 @@ import time
 from pathlib import Path
 
 import django
+from django.db import connections
 
 from holdfast import TerminalError
 from tests.system.django_project.shop.models import Note
@@ -47,3 +48,8 @@ def succeed_at(context, attempt):
     if context.attempt < attempt:
         raise ConnectionError(f"attempt {context.attempt}")
     return context.attempt
+
+
+@task
+def open_connections():
+    return [each.alias for each in connections.all(initialized_only=True) if each.connection is not None]

@@ -17,6 +17,7 @@ from holdfast.django.discovery import MODULE, find_services, project_version
 from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
 from holdfast.errors import DefinitionError
 from holdfast.retry_policy import to_ms
+from holdfast_proto.text import strip_input
 
 DEFAULT_NODE = "127.0.0.1:8081"
 
@@ -29,6 +30,11 @@ class Command(BaseCommand):
             "--connect",
             metavar="HOST:PORT",
             help=f"gRPC addresses of nodes, separated by commas (default: HOLDFAST_CONNECT, or {DEFAULT_NODE})",
+        )
+        parser.add_argument(
+            "--group",
+            metavar="NAME",
+            help="run only the tasks of this group's queues, which the option WORKER_GROUPS in TASKS lists",
         )
         parser.add_argument(
             "--step-threads",
@@ -57,18 +63,25 @@ class Command(BaseCommand):
         if options["connect"]:
             os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
         try:
-            found = find_services()
+            group = options["group"]
+            found = find_services(group)
+            if not found and group is not None:
+                raise CommandError(f"no backend in TASKS has the group {group!r} in its OPTIONS['WORKER_GROUPS']")
             if not found:
                 raise CommandError(
                     f"there is nothing to serve: define a service in {MODULE}.py of an installed app, or set a "
                     "BACKEND in TASKS to 'holdfast.django.tasks.Backend'"
                 )
             services = check_services(found)
+            version = strip_input(os.environ.get("HOLDFAST_VERSION", "")) or project_version(services)
+            if group is not None:
+                # A version has one set of services. Child processes inherit the variable with its suffix.
+                version = os.environ["HOLDFAST_VERSION"] = f"{version.removesuffix(f'+{group}')}+{group}"
             connections.close_all()  # Checks and imports may have opened one in this thread, which runs no steps.
             serve(
                 services,
                 connect=DEFAULT_NODE,
-                version=os.environ.get("HOLDFAST_VERSION") or project_version(services),
+                version=version,
                 interceptors=[DatabaseConnections(), *configured_interceptors()],
                 codec=configured_codec(),
                 concurrency=options["concurrency"],

@@ -12,6 +12,7 @@ from functools import partial
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import Transport
 from holdfast_log.network.transport_memory import MemoryNetwork
+from holdfast_log.raft.message import ReadIndexReply
 from holdfast_log.record import ScannedRecord
 from holdfast_log.simulated_disk import (
     SimulatedDisk,
@@ -369,7 +370,11 @@ class SimulatedNode:
             self._env.report(violation)
 
     def _on_sent(self, parcel: Parcel) -> None:
-        self._env.groups[parcel.group].on_sent(parcel.message)
+        group = self._env.groups[parcel.group]
+        if isinstance(parcel.message, ReadIndexReply) and self.components is not None:
+            # A leader can commit an entry and answer a read of it in one step, so its commit is checked first.
+            group.on_step(self.name, self.components.log.group(parcel.group).raft)
+        group.on_sent(parcel.message)
 
     def _on_entries(self, number: int, entries: Sequence[Entry], apply: Callable[[Sequence[Entry]], None]) -> None:
         """Check and apply committed entries, in pieces that end at the indexes where tables are compared."""

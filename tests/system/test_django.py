@@ -26,6 +26,7 @@ from django.utils import timezone, translation
 
 from examples.demo.processes import Process, wait_until_healthy
 from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError
+from holdfast.discovery import manifest
 from holdfast.django import outbox
 from holdfast.django.connections import DatabaseConnections
 from holdfast.testing import Engine
@@ -456,6 +457,28 @@ async def test_a_task_that_no_worker_knows_fails_in_the_end(archive, monkeypatch
         with pytest.raises(TerminalError, match=r"no worker could run.*divide"):
             await (await deliver(engine)).result()
     assert await archive.status(result) == "FAILED"
+
+
+def test_a_worker_keeps_its_version_name_across_an_upgrade(archive):
+    """Nodes compare a worker's handlers and their schemas with those that an earlier release has registered."""
+    (service,) = manifest(archive.services()).services
+    schemas = {handler.name: handler.input.json_schema for handler in service.handlers}
+    assert schemas.keys() == {"run", "reconcile", "purge"}
+    assert ("TaskRequest" in schemas["run"], "attempt" in schemas["run"]) == (True, False)
+
+
+async def test_a_task_that_waits_between_its_attempts_keeps_their_count(archive, monkeypatch):
+    with backend(RETRY=RetryPolicy("1m", factor=1, max_attempts=3)):
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.divide, 1, 0)
+            await engine.advance("30s")
+            with monkeypatch.context() as patch:
+                patch.delattr(archive.tasks, "divide")
+                await engine.advance("35s")
+            with pytest.raises(TerminalError, match="ZeroDivisionError"):
+                await handle.result()
+        await in_thread(result.refresh)
+    assert (result.status, result.attempts, len(result.errors)) == ("FAILED", 3, 3)
 
 
 async def test_arguments_that_never_fitted_fail_at_once(archive):

@@ -35,6 +35,7 @@ from holdfast.django.tasks.results import result_of
 from holdfast.errors import Cancelled, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
+from holdfast.serde import JSON, JsonSerde, serde_for
 from holdfast.service import Service
 from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
@@ -54,15 +55,40 @@ WAITING = RetryPolicy(1, factor=1.1, max_interval=60, max_duration="7d")
 
 @dataclass(frozen=True)
 class TaskRequest:
-    """The input of an invocation: the id of the task's record, and what a checkpoint carries over."""
+    """The input of an invocation: the id of the task's record."""
 
     id: str
+
+
+@dataclass(frozen=True)
+class Progress(TaskRequest):
+    """The input with what a checkpoint carries over."""
+
     attempt: int = 1
     running_ms: int = 0
     """The time that earlier attempts and their retries have taken, which counts against RETRY."""
     waits: int = 0
     """How many workers in a row could not run the task."""
     waiting_since_ms: int | None = None
+
+
+class _InputSerde:
+    """Reads a `Progress`, but declares only the schema of a `TaskRequest`.
+
+    Nodes refuse a worker whose schemas differ from those of its version, which a project may keep across upgrades.
+    """
+
+    content_type = JSON
+
+    def json_schema(self) -> dict[str, Any]:
+        return JsonSerde[TaskRequest](TaskRequest).json_schema()
+
+    def serialize(self, value: Progress) -> bytes:
+        return serde_for(Progress).serialize(value)
+
+    def deserialize(self, data: bytes) -> Progress:
+        progress: Progress = serde_for(Progress).deserialize(data)
+        return progress
 
 
 class WrongWorker(Exception):
@@ -86,13 +112,14 @@ class TaskRunner:
             metadata={JOURNAL_SHAPE_METADATA: f"{JOURNAL_REVISION} {options.retry!r}"},  # The policy selects the steps.
         )
         queue_limit = Limit(options.concurrency, f"{service.name}:{{headers.{QUEUE_HEADER}}}")
-        self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit)(self.run)
+        self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit, input_serde=_InputSerde())(self.run)
         if group is not None:
             return  # The ordinary workers do the maintenance, so a group needs workers only while it has tasks.
         self._reconcile_handler = service.handler(self.reconcile)
         service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)
         service.schedule(service.handler(self.purge), every=MAINTENANCE_INTERVAL)
-        self._reconcile_group_handler = service.handler(self.reconcile_group)
+        if options.groups:
+            self._reconcile_group_handler = service.handler(self.reconcile_group)
         for each in options.groups:
             service.schedule(
                 self._reconcile_group_handler,
@@ -101,7 +128,7 @@ class TaskRunner:
                 input={"group": each},
             )
 
-    async def run(self, ctx: Context, request: TaskRequest) -> None:
+    async def run(self, ctx: Context, request: Progress) -> None:
         """Run a task until it succeeds or its retries are used up."""
         policy, origin = self._options.retry, Origin.of_headers(ctx.headers)
         started_ms = point_ms(ctx.now()) - request.running_ms
@@ -116,7 +143,7 @@ class TaskRunner:
                 now_ms = point_ms(ctx.now())
                 if outcome.needs_other_worker:
                     if attempt > request.attempt:
-                        request = TaskRequest(request.id, attempt, now_ms - started_ms)
+                        request = Progress(request.id, attempt, now_ms - started_ms)
                     await self._wait_for_other_worker(ctx, request, outcome.summary, now_ms)
                 is_exhausted = policy.exhausted(attempt, now_ms - started_ms)
                 is_final = outcome.error is None or outcome.is_terminal or is_exhausted
@@ -129,7 +156,7 @@ class TaskRunner:
             if is_final:
                 raise TerminalError(outcome.summary)
 
-    async def _wait_for_other_worker(self, ctx: Context, request: TaskRequest, reason: str, now_ms: int) -> NoReturn:
+    async def _wait_for_other_worker(self, ctx: Context, request: Progress, reason: str, now_ms: int) -> NoReturn:
         """Back off, and start the invocation again. Raises TerminalError if it has waited for too long."""
         waits, since_ms = request.waits + 1, request.waiting_since_ms or now_ms
         if WAITING.exhausted(waits, now_ms - since_ms):
@@ -139,7 +166,7 @@ class TaskRunner:
         except Cancelled:
             raise
         except TerminalError:
-            await ctx.checkpoint(TaskRequest(request.id, request.attempt, request.running_ms, waits, since_ms))
+            await ctx.checkpoint(Progress(request.id, request.attempt, request.running_ms, waits, since_ms))
         raise AssertionError("the step always fails, and nothing runs after a checkpoint")
 
     async def reconcile(self, ctx: Context, after_id: str | None = None) -> None:

@@ -218,7 +218,7 @@ class FrameReader(msgspec.Struct, eq=False):
         return frame
 
     def _read_run(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
-        number = frame.message.result_completion_id
+        number: int = frame.message
         if not number or number in self._completions:
             raise _bad_completion_id(_RUN, "result_completion_id", number)
         self._completions[number] = _RUN

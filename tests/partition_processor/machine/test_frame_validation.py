@@ -8,6 +8,7 @@ import random
 import pytest
 from google.protobuf.message import Message
 
+from holdfast_partition_processor.machine.journal.plain_commands import Output, StateWrite
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.model.command import HandlerType
@@ -89,6 +90,15 @@ def test_each_handler_type_may_send_only_its_own_frames(name: str, kind: Handler
                 assert waiting == Waiting((1,))
             case StepResult(step=step):
                 assert step == 1
+            case int(step):
+                assert step == pb.RunCommandMessage.FromString(frame.body).result_completion_id
+            case StateWrite(key=key, value=value):
+                sent = pb.SetStateCommandMessage.FromString(frame.body)
+                assert (key, value) == (sent.key, sent.value.content)
+            case Output(value=value, failure=failure):
+                result = pb.OutputCommandMessage.FromString(frame.body)
+                assert value == (result.value.content if result.HasField("value") else None)
+                assert (failure is not None) == result.HasField("failure")
             case message:
                 assert message.SerializeToString() == frame.body
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.journal.notification import COMPLETION_KEY_BYTES, completion_key
+from holdfast_partition_processor.machine.journal.plain_commands import Output
 from holdfast_partition_processor.machine.limits import permits
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
@@ -31,7 +32,6 @@ from holdfast_partition_processor.model.invocation import STALLED, TRANSITIONS, 
 from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT
 from holdfast_partition_processor.model.stream import StreamState
 from holdfast_partition_processor.model.tables import Event
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import pack_header
 
 EVENTS_MAX = 10
@@ -71,7 +71,7 @@ class InvocationUpdate(msgspec.Struct, eq=False, gc=False):
     sleeps: int
     stream: StreamState | None
     steps: tuple[StepPermit, ...]
-    output: pb.OutputCommandMessage | None = None  # The decoded Output, if it came with this command.
+    output: Output | None = None  # Set if it came with this command.
     unsent: list[bytes] = []
     unsent_index: int = 0  # The journal index of the first unsent notification.
     unsent_keys: list[bytes] = []

@@ -20,6 +20,7 @@ from holdfast_partition_processor.machine.invocation.queries import callee_notif
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import completion, failure_of
+from holdfast_partition_processor.machine.journal.plain_commands import Output, StateWrite
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
 from holdfast_partition_processor.machine.limits import step_permits
@@ -72,9 +73,9 @@ def _sink(update: InvocationUpdate, code: int, message: Any) -> ResponseSink:
 # ------------------------------------------------------------ results, sleeps
 
 
-def _output(context: ApplyContext, update: InvocationUpdate, message: pb.OutputCommandMessage) -> None:
+def _output(context: ApplyContext, update: InvocationUpdate, output: Output) -> None:
     """Record the result. It takes effect with the End frame; until then a later Output replaces it."""
-    update.output = message
+    update.output = output
     update.output_index = update.length - 1
 
 
@@ -130,11 +131,11 @@ def _get_state_keys(
     update.complete(context, M.GET_LAZY_STATE_KEYS_COMPLETION, number, found)
 
 
-def _set_state(context: ApplyContext, update: InvocationUpdate, message: pb.SetStateCommandMessage) -> None:
-    if message.kept_ms:
-        store_with_ttl(context, update.object, message.key, message.value.content, message.kept_ms)
+def _set_state(context: ApplyContext, update: InvocationUpdate, write: StateWrite) -> None:
+    if write.kept_ms:
+        store_with_ttl(context, update.object, write.key, write.value, write.kept_ms)
     else:
-        context.storage.put(t.STATE, update.object, message.key, message.value.content)
+        context.storage.put(t.STATE, update.object, write.key, write.value)
 
 
 def _clear_state(context: ApplyContext, update: InvocationUpdate, message: pb.ClearStateCommandMessage) -> None:

@@ -26,7 +26,7 @@ from holdfast_partition_processor.machine.invocation import (
     suspension,
 )
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import log_lines, step_records, streams
+from holdfast_partition_processor.machine.journal import log_lines, plain_commands, step_records, streams
 from holdfast_partition_processor.machine.journal.commands import (
     CALLS,
     COMMAND_EFFECTS,
@@ -34,7 +34,6 @@ from holdfast_partition_processor.machine.journal.commands import (
     apply_proposal,
     complete_promise,
 )
-from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.machine.limits import step_permits
 from holdfast_partition_processor.machine.objects import locks
@@ -169,19 +168,16 @@ assert {*_FRAMES, *COMMAND_EFFECTS} == FRAME_FORMATS.keys(), "every frame is app
 
 def _end(context: ApplyContext, update: InvocationUpdate) -> None:
     """Complete the invocation with its last Output, from this command or an earlier one."""
-    message = update.output
-    if message is None:
+    output = update.output
+    if output is None:
         if update.output_index == 0:
             raise InvalidFrame("End: there was no Output before it")
         stored = context.storage.get(t.JOURNAL, update.sub, update.output_index.to_bytes(4, "big"))
         assert stored is not None, "a journal has no gaps"
-        message = pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:])
+        output = plain_commands.output(pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:]))
     if update.row.signals:
         _count_unread_signals(context, update)
-    if message.WhichOneof("result") == "failure":
-        lifecycle.finish(context, update, None, failure_of(message.failure), by_end=True)
-    else:
-        lifecycle.finish(context, update, message.value.content, None, by_end=True)
+    lifecycle.finish(context, update, output.value, output.failure, by_end=True)
 
 
 def _count_unread_signals(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -22,7 +22,8 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from holdfast_partition_processor.machine.invocation import attributes, suspension
-from holdfast_partition_processor.machine.journal import step_results
+from holdfast_partition_processor.machine.journal import plain_commands, step_results
+from holdfast_partition_processor.machine.journal.plain_commands import PlainCommand
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.model import scope
 from holdfast_partition_processor.model.command import HandlerType
@@ -49,9 +50,10 @@ from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, comp
 CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
 AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage
 _Check: TypeAlias = Callable[[str, Any], object]
+_Conversion: TypeAlias = Callable[[Any], PlainCommand]
 
 
-def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting | StepResult:
+def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting | StepResult | PlainCommand:
     """Decode and check a frame for `Effects`. Raise InvalidFrame with the frame's name and the problem.
 
     The leader calls this before it proposes a frame. `apply` calls it again, because a leader of another release may
@@ -70,7 +72,7 @@ def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting 
         raise InvalidFrame(f"{rule.name}: the body of {len(body)} bytes can't be decoded: {error}") from error
     if rule.check is not None:
         rule.check(rule.name, message)
-    return message
+    return message if rule.convert is None else rule.convert(message)
 
 
 # ------------------------------------------------------------ checks of single messages; all raise InvalidFrame
@@ -213,6 +215,8 @@ class Rule(msgspec.Struct, frozen=True):
     """The fields of the command that hold its completion ids."""
     handlers: frozenset[HandlerType] = frozenset(HandlerType)
     refusal: str = ""
+    convert: _Conversion | None = None
+    """Returns the value that takes the place of the checked message."""
 
 
 _KEYED = (frozenset(HandlerType) - {HandlerType.SERVICE}, "a service without keys has no state")
@@ -251,9 +255,17 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
 """For each journal command, the check of its message and the handlers that may send it."""
 assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"
 
+_CONVERSIONS: Mapping[int, _Conversion] = {
+    M.SET_STATE: plain_commands.state_write,
+    M.OUTPUT: plain_commands.output,
+    M.RUN: plain_commands.step_number,
+}
+
 RULES: Mapping[int, Rule] = {
     **{
-        code: Rule(command_name(code), COMMAND_MESSAGES[code], check, completion_fields(code), *allowed)
+        code: Rule(
+            command_name(code), COMMAND_MESSAGES[code], check, completion_fields(code), *allowed, _CONVERSIONS.get(code)
+        )
         for code, (check, allowed) in _COMMAND_CHECKS.items()
     },
     M.END: Rule("End", pb.EndMessage),

@@ -5,10 +5,11 @@ from datetime import datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 
-from holdfast._handler.journal.step_identity import PARTS_MAX, WHOLE_BYTES_MAX, arguments_field
+from holdfast._handler.journal.step_identity import PARTS_MAX, WHOLE_BYTES_MAX, SmallValueEncoder, arguments_field
 
 Size = enum.Enum("Size", ["S", "M"])
 
@@ -71,3 +72,23 @@ def test_only_the_start_of_a_large_argument_is_read():
 
     mark([Row(cents=5)] * 100_000)
     assert 0 < reads.count("cents") < WHOLE_BYTES_MAX
+
+
+def test_large_sets_are_sorted_only_once_and_do_not_change_later_encodings():
+    comparisons = []
+
+    class Member(msgspec.Struct, frozen=True):
+        number: int
+
+        def __lt__(self, other):
+            comparisons.append(self)
+            return self.number < other.number
+
+    encoder, large = SmallValueEncoder(), {Member(number) for number in range(WHOLE_BYTES_MAX)}
+    before = encoder.encode(set([8, 0]))  # noqa: C405 - as above
+    for _ in range(2):
+        comparisons.clear()
+        with pytest.raises(BufferError):
+            encoder.encode(large)
+    assert not comparisons
+    assert encoder.encode(set([8, 0])) == before  # noqa: C405

@@ -76,11 +76,9 @@ def arguments_field(
         args = (*args, *chain.from_iterable(sorted(kwargs.items())))
     if not args:
         return b""
-    buffer = bytearray(WHOLE_BYTES_MAX)
+    content: bytes | bytearray
     try:
-        with memoryview(buffer):  # A buffer that has a view can't grow, so this stops early for large arguments.
-            _ENCODER.encode_into(args, buffer)
-        content = _SORTING_ENCODER.encode(args)  # The order of a set differs between processes.
+        content = _SMALL_VALUES.encode(args)
     except Exception:  # noqa: BLE001 - they are large, contain themselves, or hold what can't be encoded or sorted
         parts: list[object] = []
         _add_parts(args, parts)
@@ -100,7 +98,37 @@ def _field_values(value: object) -> list[object]:
     return [getattr(value, name, None) for name in field_names(type(value))]
 
 
-_ENCODER, _SORTING_ENCODER = Encoder(enc_hook=_field_values), Encoder(enc_hook=_field_values, order="deterministic")
+class SmallValueEncoder:
+    """Encodes values of up to `WHOLE_BYTES_MAX` bytes, and sorts their sets, whose order differs between processes.
+
+    Sorting reads all of a set or dict, however large. So once a value has been refused, later ones are first measured
+    without sorting. That is not done from the start, because it nearly doubles the cost.
+    """
+
+    def __init__(self) -> None:
+        self._unsorted = Encoder(enc_hook=_field_values)
+        self._sorted = Encoder(enc_hook=_field_values, order="deterministic")
+        self._measures_first = False
+
+    def encode(self, value: object) -> bytearray:
+        """Raises BufferError for a large value, and the errors of msgspec and of the value's own code."""
+        try:
+            if self._measures_first:
+                _encode_bounded(self._unsorted, value)
+            return _encode_bounded(self._sorted, value)
+        except Exception:
+            self._measures_first = True
+            raise
+
+
+def _encode_bounded(encoder: Encoder, value: object) -> bytearray:
+    buffer = bytearray(WHOLE_BYTES_MAX)
+    with memoryview(buffer):  # A buffer that has a view can't grow, so this stops early for a large value.
+        encoder.encode_into(value, buffer)
+    return buffer
+
+
+_SMALL_VALUES = SmallValueEncoder()
 
 
 def _bound_values(function: Any) -> list[Any]:

@@ -404,7 +404,7 @@ def archive(plain_rows):
 
 
 @pytest.mark.parametrize("lacking", ["task", "queue", "parameter", "database"])
-async def test_a_task_waits_for_a_worker_that_can_run_it(archive, lacking):
+async def test_a_task_waits_for_a_worker_that_can_run_it(archive, lacking, caplog):
     tasks = archive.tasks
     async with archive.engine() as engine:
         task = tasks.divide.using(queue_name="new")
@@ -427,6 +427,8 @@ async def test_a_task_waits_for_a_worker_that_can_run_it(archive, lacking):
         await handle.result()
         await in_thread(result.refresh)
         assert (result.return_value, result.attempts, result.errors) == (2, 1, [])
+    levels = {record.levelname for record in caplog.records if "WrongWorker" in record.getMessage()}
+    assert levels == {"WARNING"}  # A rollout must not alarm an error monitor.
 
 
 async def test_a_waiting_task_blocks_no_other_and_continues_on_the_new_version(archive, monkeypatch):

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 from django.db import close_old_connections
 from django.utils import timezone
 
+from holdfast._handler.steps.progress import last_progress, record_progress
 from holdfast._values.wire import format_error
 from holdfast.context import Context
 from holdfast.django.models import TaskRecord
@@ -32,7 +33,7 @@ from holdfast.django.tasks.options import BackendOptions
 from holdfast.django.tasks.origin import Origin, accepts, project_id
 from holdfast.django.tasks.outcome import Outcome, RecentExceptions
 from holdfast.django.tasks.results import result_of
-from holdfast.errors import Cancelled, TerminalError
+from holdfast.errors import Cancelled, RetryableError, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
 from holdfast.serde import JSON, JsonSerde, serde_for
@@ -49,8 +50,9 @@ JOURNAL_REVISION = 1
 MAINTENANCE_INTERVAL = "1h"
 RECONCILE_PAGE_RECORDS = 200
 """Records that one invocation checks, which bounds its journal."""
-WAITING = RetryPolicy(1, factor=1.1, max_interval=60, max_duration="7d")
-"""How a task waits for a worker that can run it. Each pause is about a tenth of the wait so far."""
+WAITING = RetryPolicy(1, factor=1.3, max_interval=75, max_duration="7d")
+"""How a task waits for a worker that can run it. The pauses grow slowly, because a rollout takes a minute or two. After
+about five minutes they exceed a minute, from which nodes report the invocation as needing attention."""
 
 
 @dataclass(frozen=True)
@@ -161,13 +163,9 @@ class TaskRunner:
         waits, since_ms = request.waits + 1, request.waiting_since_ms or now_ms
         if WAITING.exhausted(waits, now_ms - since_ms):
             raise TerminalError(f"no worker could run the task within {WAITING.max_duration}: {reason}")
-        try:
-            await ctx.step(retry=RetryPolicy(WAITING.delay_ms(waits) / 1000, max_attempts=2))(wait_for_worker, reason)
-        except Cancelled:
-            raise
-        except TerminalError:
-            await ctx.checkpoint(Progress(request.id, request.attempt, request.running_ms, waits, since_ms))
-        raise AssertionError("the step always fails, and nothing runs after a checkpoint")
+        await ctx.run(wait_for_worker, reason, WAITING.delay_ms(waits) / 1000)
+        await ctx.checkpoint(Progress(request.id, request.attempt, request.running_ms, waits, since_ms))
+        raise AssertionError("nothing runs after a checkpoint")
 
     async def reconcile(self, ctx: Context, after_id: str | None = None) -> None:
         """Mark the tasks as failed whose invocation was killed, or cancelled before it started."""
@@ -311,6 +309,8 @@ class TaskRunner:
         return bool(self._records().filter(id=record.id, finished_at=None).update(**changes))
 
 
-def wait_for_worker(reason: str) -> None:
-    """Fail, so that the invocation backs off with the reason. A sleep would show none, and hold the queue's permit."""
-    raise WrongWorker(reason.removeprefix(f"{WrongWorker.__name__}: "))
+async def wait_for_worker(reason: str, seconds: float) -> None:
+    """Fail once, so that the invocation backs off with the reason. A sleep would show none, and hold its permit."""
+    if not last_progress(bool, False):
+        await record_progress(True)
+        raise RetryableError(reason, after=seconds)

@@ -497,6 +497,15 @@ async def test_deleting_its_record_withdraws_a_task(archive):
         assert await (await deliver(engine)).result() is None
 
 
+@pytest.mark.parametrize("setting", ["NAME", "HOST", "PORT"])
+def test_environments_with_one_secret_key_differ_by_their_databases(database, monkeypatch, setting):
+    from holdfast.django.tasks.origin import project_id
+
+    production = project_id("default", "archive")
+    monkeypatch.setitem(settings.DATABASES["archive"], setting, "staging")
+    assert project_id("default", "archive") != production
+
+
 def test_a_worker_of_another_project_does_not_discard_an_outcome(archive):
     from holdfast.django.tasks.options import parse_options
     from holdfast.django.tasks.origin import Origin

@@ -229,9 +229,8 @@ class TaskRunner:
             return None
         if origin.project != project_id(self._alias, self._options.database):
             raise WrongWorker(
-                f"task {result_id} is not in this worker's database, and may belong to another project that uses the "
-                f"service {self.service.name}; give each project its own SERVICE in TASKS[{self._alias!r}]['OPTIONS']. "
-                "If the task's record was deleted, cancel the invocation"
+                f"the task is not in this worker's database; if projects share the cluster, give each its own SERVICE "
+                f"in TASKS[{self._alias!r}]['OPTIONS']; if the record {result_id} was deleted, cancel the invocation"
             )
         logger.warning("task %s is withdrawn, because its record has been deleted", result_id)
         return None

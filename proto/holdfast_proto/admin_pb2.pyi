@@ -480,7 +480,22 @@ class WorkerVersion(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    RAMP_FIELD_NUMBER: _builtins.int
+    ROLLED_BACK_TO_FIELD_NUMBER: _builtins.int
+    VACANT_SINCE_MS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
+    state: _builtins.str
+    """"in use", "ramp", "standby" (it has workers, and gets no new invocations) or "vacant" (it has lost its workers)."""
+    share: _builtins.int
+    """The percentage of its services' new invocations that it gets now; the smallest, if they differ."""
+    ramp: _builtins.int
+    """The share that its workers or an operator have stated; 100 if it is not ramped."""
+    rolled_back_to: _builtins.bool
+    """True if an operator has chosen it, so that it is in use even without workers."""
+    vacant_since_ms: _builtins.int
+    """When it was found to have lost its workers; 0 if it has not."""
     @_builtins.property
     def deployment(self) -> Global___Deployment: ...
     @_builtins.property
@@ -491,10 +506,15 @@ class WorkerVersion(_message.Message):
         version: _builtins.str = ...,
         deployment: Global___Deployment | None = ...,
         workers: _abc.Iterable[Global___Worker] | None = ...,
+        state: _builtins.str = ...,
+        share: _builtins.int = ...,
+        ramp: _builtins.int = ...,
+        rolled_back_to: _builtins.bool = ...,
+        vacant_since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "version", b"version", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "ramp", b"ramp", "rolled_back_to", b"rolled_back_to", "share", b"share", "state", b"state", "vacant_since_ms", b"vacant_since_ms", "version", b"version", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -598,7 +618,7 @@ class RollBackWorkersResponse(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
-    """False if the version is already the latest."""
+    """False if an earlier rollback to the version still holds."""
     @_builtins.property
     def deployment(self) -> Global___Deployment:
         """Absent if the version was removed; its next worker then registers it again."""
@@ -621,6 +641,60 @@ class RollBackWorkersResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RollBackWorkersResponse: _TypeAlias = RollBackWorkersResponse  # noqa: Y015
+
+@_typing.final
+class RampWorkersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    share: _builtins.int
+    """In percent, from 0 to 100. Required."""
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        share: _builtins.int | None = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_share", b"_share", "share", b"share"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_share", b"_share", "dry_run", b"dry_run", "share", b"share", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__share: _TypeAlias = _typing.Literal["share"]  # noqa: Y015
+    _WhichOneofArgType__share: _TypeAlias = _typing.Literal["_share", b"_share"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__share) -> _WhichOneofReturnType__share | None: ...
+
+Global___RampWorkersRequest: _TypeAlias = RampWorkersRequest  # noqa: Y015
+
+@_typing.final
+class RampWorkersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deployment(self) -> Global___Deployment: ...
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable notes for the operator."""
+
+    def __init__(
+        self,
+        *,
+        deployment: Global___Deployment | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "notes", b"notes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RampWorkersResponse: _TypeAlias = RampWorkersResponse  # noqa: Y015
 
 @_typing.final
 class EndpointState(_message.Message):

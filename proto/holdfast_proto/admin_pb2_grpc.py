@@ -69,6 +69,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.FromString,
                 _registered_method=True)
+        self.RampWorkers = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/RampWorkers',
+                request_serializer=holdfast__proto_dot_admin__pb2.RampWorkersRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.RampWorkersResponse.FromString,
+                _registered_method=True)
         self.ListServices = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ListServices',
                 request_serializer=holdfast__proto_dot_admin__pb2.ListServicesRequest.SerializeToString,
@@ -385,7 +390,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RollBackWorkers(self, request, context):
-        """Makes a version of workers the latest again, or admits a removed one again.
+        """Sends all new invocations to a version of workers, with or without workers, or admits a removed one again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RampWorkers(self, request, context):
+        """Makes a version of workers the newest, and sets its share of new invocations. A share of 100 promotes it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -792,6 +804,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RollBackWorkers,
                     request_deserializer=holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.SerializeToString,
+            ),
+            'RampWorkers': grpc.unary_unary_rpc_method_handler(
+                    servicer.RampWorkers,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.RampWorkersRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.RampWorkersResponse.SerializeToString,
             ),
             'ListServices': grpc.unary_unary_rpc_method_handler(
                     servicer.ListServices,
@@ -1253,6 +1270,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/RollBackWorkers',
             holdfast__proto_dot_admin__pb2.RollBackWorkersRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.RollBackWorkersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RampWorkers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/RampWorkers',
+            holdfast__proto_dot_admin__pb2.RampWorkersRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.RampWorkersResponse.FromString,
             options,
             channel_credentials,
             insecure,

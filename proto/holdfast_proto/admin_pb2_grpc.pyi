@@ -47,7 +47,9 @@ class AdminStub:
     ListWorkers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListWorkersRequest, _admin_pb2.ListWorkersResponse]
     """Lists the versions of workers, and the workers that are connected to any node."""
     RollBackWorkers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RollBackWorkersRequest, _admin_pb2.RollBackWorkersResponse]
-    """Makes a version of workers the latest again, or admits a removed one again."""
+    """Sends all new invocations to a version of workers, with or without workers, or admits a removed one again."""
+    RampWorkers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RampWorkersRequest, _admin_pb2.RampWorkersResponse]
+    """Makes a version of workers the newest, and sets its share of new invocations. A share of 100 promotes it."""
     ListServices: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]
     GetService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]
     ConfigureService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]
@@ -161,7 +163,9 @@ class AdminAsyncStub(AdminStub):
     ListWorkers: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListWorkersRequest, _admin_pb2.ListWorkersResponse]  # type: ignore[assignment]
     """Lists the versions of workers, and the workers that are connected to any node."""
     RollBackWorkers: _aio.UnaryUnaryMultiCallable[_admin_pb2.RollBackWorkersRequest, _admin_pb2.RollBackWorkersResponse]  # type: ignore[assignment]
-    """Makes a version of workers the latest again, or admits a removed one again."""
+    """Sends all new invocations to a version of workers, with or without workers, or admits a removed one again."""
+    RampWorkers: _aio.UnaryUnaryMultiCallable[_admin_pb2.RampWorkersRequest, _admin_pb2.RampWorkersResponse]  # type: ignore[assignment]
+    """Makes a version of workers the newest, and sets its share of new invocations. A share of 100 promotes it."""
     ListServices: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListServicesRequest, _admin_pb2.ListServicesResponse]  # type: ignore[assignment]
     GetService: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
     ConfigureService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ConfigureServiceRequest, _admin_pb2.Service]  # type: ignore[assignment]
@@ -314,7 +318,15 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RollBackWorkersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RollBackWorkersResponse, _abc.Awaitable[_admin_pb2.RollBackWorkersResponse]]:
-        """Makes a version of workers the latest again, or admits a removed one again."""
+        """Sends all new invocations to a version of workers, with or without workers, or admits a removed one again."""
+
+    @_abc_1.abstractmethod
+    def RampWorkers(
+        self,
+        request: _admin_pb2.RampWorkersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RampWorkersResponse, _abc.Awaitable[_admin_pb2.RampWorkersResponse]]:
+        """Makes a version of workers the newest, and sets its share of new invocations. A share of 100 promotes it."""
 
     @_abc_1.abstractmethod
     def ListServices(

@@ -27,7 +27,13 @@ class RegisterRequest(_message.Message):
 
     VERSION_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
+    RAMP_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     version: _builtins.str
+    ramp: _builtins.int
+    """The version's share of new invocations, in percent; absent for all. Later workers of a version can only raise it."""
+    source: _builtins.str
+    """A hash of the app's source files, if the version was computed from them and the manifest."""
     @_builtins.property
     def manifest(self) -> _endpoint_pb2.DiscoverResponse: ...
     def __init__(
@@ -35,12 +41,16 @@ class RegisterRequest(_message.Message):
         *,
         version: _builtins.str = ...,
         manifest: _endpoint_pb2.DiscoverResponse | None = ...,
+        ramp: _builtins.int | None = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__ramp: _TypeAlias = _typing.Literal["ramp"]  # noqa: Y015
+    _WhichOneofArgType__ramp: _TypeAlias = _typing.Literal["_ramp", b"_ramp"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ramp) -> _WhichOneofReturnType__ramp | None: ...
 
 Global___RegisterRequest: _TypeAlias = RegisterRequest  # noqa: Y015
 
@@ -73,22 +83,30 @@ class RegisterResponse(_message.Message):
     NOTES_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     SCHEDULE_INPUTS_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     deployment_id: _builtins.str
     created: _builtins.bool
     """True if this request has created the deployment."""
+    share: _builtins.int
+    """The version's share, in percent. Absent if the node does not know ramps."""
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the new deployment changes, for the worker's log."""
 
     @_builtins.property
     def superseded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The services whose new invocations go to another deployment."""
+        """The services whose new invocations go to another deployment, even with this worker."""
 
     @_builtins.property
     def schedule_inputs(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The registered inputs of the version's schedules, by "service/name". A codec may encode them differently each time,
         so the worker compares them with its own.
         """
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the app's author should look at, for the worker's log."""
 
     def __init__(
         self,
@@ -98,12 +116,16 @@ class RegisterResponse(_message.Message):
         notes: _abc.Iterable[_builtins.str] | None = ...,
         superseded: _abc.Iterable[_builtins.str] | None = ...,
         schedule_inputs: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        share: _builtins.int | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_share", b"_share", "share", b"share"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "deployment_id", b"deployment_id", "notes", b"notes", "schedule_inputs", b"schedule_inputs", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_share", b"_share", "created", b"created", "deployment_id", b"deployment_id", "notes", b"notes", "schedule_inputs", b"schedule_inputs", "share", b"share", "superseded", b"superseded", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__share: _TypeAlias = _typing.Literal["share"]  # noqa: Y015
+    _WhichOneofArgType__share: _TypeAlias = _typing.Literal["_share", b"_share"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__share) -> _WhichOneofReturnType__share | None: ...
 
 Global___RegisterResponse: _TypeAlias = RegisterResponse  # noqa: Y015
 

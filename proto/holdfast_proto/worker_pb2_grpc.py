@@ -56,7 +56,7 @@ class WorkersServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Register(self, request, context):
-        """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
+        """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
         FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
         means that some node runs an earlier release.
         """

@@ -35,7 +35,7 @@ class WorkersStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WorkersAsyncStub: ...
     Register: _grpc.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]
-    """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
+    """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
     FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
     means that some node runs an earlier release.
     """
@@ -61,7 +61,7 @@ class WorkersStub:
 class WorkersAsyncStub(WorkersStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Register: _aio.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]  # type: ignore[assignment]
-    """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
+    """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
     FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
     means that some node runs an earlier release.
     """
@@ -90,7 +90,7 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.RegisterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.RegisterResponse, _abc.Awaitable[_worker_pb2.RegisterResponse]]:
-        """Creates the deployment of a version, unless it exists. Only a new version becomes the latest. INVALID_ARGUMENT,
+        """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
         FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
         means that some node runs an earlier release.
         """

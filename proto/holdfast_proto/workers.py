@@ -10,10 +10,13 @@ import json
 import re
 from typing import Any, cast
 
+from holdfast_proto.text import strip_input
+
 VERSION_CHARACTERS_MAX = 128
 FULL_SHARE = 100
 """The share of new invocations, in percent, of a version that is not ramped."""
 _VERSION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+:@/-]*")
+_TIMESTAMP = re.compile(rb"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d{1,9})?")
 _ADDRESS_PREFIX = "worker://"
 _SCHEMA_ANNOTATIONS = frozenset({"default", "description", "examples"})
 _SCHEMA_SETS = frozenset({"enum", "required"})
@@ -49,6 +52,14 @@ def check_version(version: str) -> None:
         )
 
 
+def parse_share(given: object) -> int:
+    """Return a share such as ``10`` or ``"10%"`` in percent. Raises ValueError."""
+    digits = strip_input(str(given)).removesuffix("%").rstrip()
+    if not re.fullmatch(r"[0-9]{1,3}", digits) or int(digits) > FULL_SHARE:
+        raise ValueError(f"a share is a whole percentage from 0 to {FULL_SHARE}, as in 10 or 10%, not {given!r:.80}")
+    return int(digits)
+
+
 def comparable_schema(schema: str) -> str:
     """Return the part of a JSON schema that identifies a version, which is equal in all processes of the same code.
 
@@ -75,6 +86,11 @@ def _without_annotations(schema: Any) -> Any:
         elif keyword not in _SCHEMA_ANNOTATIONS:
             bare[keyword] = _without_annotations(value)
     return bare
+
+
+def comparable_input(content: bytes) -> bytes:
+    """Return a schedule's input without its timestamps, which may be the time at which each process started."""
+    return _TIMESTAMP.sub(b"", content)
 
 
 def address_of_version(version: str) -> str:

@@ -32,6 +32,7 @@ from holdfast._session import Handlers, Session
 from holdfast._session_host import SessionHost
 from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, BackOff, Dialer
 from holdfast._worker.membership import SERVICE, Membership
+from holdfast._worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import workers
@@ -87,13 +88,13 @@ class Connector(SessionHost):
         manifest: ep.DiscoverResponse,
         environment: AttemptEnvironment,
         dialer: Dialer,
-        version: str,
+        release: Release,
     ) -> None:
         """Start connecting, in the running event loop."""
         super().__init__(handlers, manifest, environment)
         self._name = f"{quote(socket.gethostname())}:{os.getpid()}:{secrets.token_hex(2)}"
         self._dialer = dialer
-        self._membership = Membership(dialer, version, self._manifest, environment.codec, self._connect)
+        self._membership = Membership(dialer, release, self._manifest, environment.codec, self._connect)
         self._membership.on_nodes = self._follow_nodes
         self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
         self._calls: set[asyncio.Task[CallFailed]] = set()  # The task of each session, also of replaced ones.

@@ -1,6 +1,7 @@
 """The default version of a worker depends on the app's own source, and on nothing about its location."""
 
 import sys
+from datetime import UTC, datetime, timedelta
 from importlib import import_module, invalidate_caches
 from types import ModuleType
 
@@ -75,7 +76,7 @@ def test_the_version_is_equal_at_another_path_and_with_other_line_ends(version_o
 
 @pytest.mark.parametrize("changed", FILES)
 def test_the_version_follows_exactly_the_own_files_that_the_app_imports(version_of, changed):
-    is_ignored = changed in ("shop/unused.py", "site-packages/somelibrary.py")
+    is_ignored = changed in ("shop/unused.py", "main.py", "settings.py", "site-packages/somelibrary.py")
     assert (version_of("before") == version_of("after", changed)) == is_ignored
 
 
@@ -85,6 +86,34 @@ def test_an_app_that_is_installed_like_a_library_is_still_hashed(version_of):
 
 def test_options_that_come_from_the_environment_change_the_version(version_of):
     assert version_of("a") != version_of("b", lazy_state=True)
+
+
+def test_times_that_a_process_computes_at_its_start_do_not_change_the_version():
+    def version(now, region="eu", names=("a", "b")):
+        service = Service("timed")
+        for name in names:
+
+            async def tick(ctx, given: dict) -> None: ...
+
+            tick = service.handler(name=name)(tick)
+            given = {"since": now, "region": region}
+            service.schedule(tick, every="1h", start=now, end=now + timedelta(days=30), input=given)
+        return Endpoint([service], connect="127.0.0.1:1").version
+
+    now = datetime.now(UTC)
+    later = now.replace(microsecond=0) + timedelta(days=1)
+    assert version(now) == version(later) == version(now, names=("b", "a")) != version(now, "us")
+
+
+@pytest.mark.parametrize("ramp", ["0.1", "101", "-1", "ten", "10%%", True, 0.5])
+def test_a_ramp_that_is_not_a_whole_percentage_is_refused(ramp):
+    service = Service("ramped")
+
+    @service.handler
+    async def greet(ctx) -> None: ...
+
+    with pytest.raises(DefinitionError, match="HOLDFAST_RAMP"):
+        Endpoint([service], connect="127.0.0.1:1", ramp=ramp)
 
 
 def test_handlers_without_source_need_an_explicit_version(monkeypatch):

@@ -60,7 +60,7 @@ def page(browser: Any) -> Iterator[Any]:
 @pytest.fixture(scope="session")
 def shop() -> Iterator[RealNode]:
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
-        node = start_node(Path(name))
+        node = start_node(Path(name), "--set", "workers.grace=1h")  # Tests decide when a version takes over.
         app = node.app(Path(name) / "app.sock", "-m tests.ui.shop")
         try:
             node.done("deployments", "register", f"unix:{name}/app.sock", "-m", f"note={HOSTILE}")

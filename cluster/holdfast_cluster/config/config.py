@@ -394,6 +394,27 @@ class ServicesConfig(Section, frozen=True):
     ] = "pause"
 
 
+class WorkersConfig(Section, frozen=True):
+    """The values of the node that leads partition 0 apply, so they should be the same on all nodes."""
+
+    grace_ms: Annotated[
+        int,
+        Meta(
+            ge=SECOND,
+            le=HOUR,
+            description="How long a version may be without workers, as in a restart, before another one takes over.",
+        ),
+    ] = 8 * SECOND
+    remove_after_ms: Annotated[
+        int,
+        Meta(
+            ge=SECOND,
+            le=DECADE,
+            description="Time without workers after which a replaced version that has no invocations is removed.",
+        ),
+    ] = 5 * MINUTE
+
+
 class SecurityConfig(Section, frozen=True):
     """TLS, identity and tokens. The files are read again when they change."""
 
@@ -509,6 +530,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tables: TablesConfig = TablesConfig()
     invoker: InvokerConfig = InvokerConfig()
     services: ServicesConfig = ServicesConfig()
+    workers: WorkersConfig = WorkersConfig()
     security: SecurityConfig = SecurityConfig()
     backup: BackupConfig = BackupConfig()
     jobs: JobsConfig = JobsConfig()

@@ -31,6 +31,7 @@ from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
 from holdfast_cluster.admin.deployments.workers import list_workers
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
@@ -211,6 +212,10 @@ class Node:
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older
         self._workers = WorkersServicer(self, tokens, administration.audit)
         administration.internal_methods[REGISTER_WORKER] = self._workers.register_at_leader
+        self._versions = VersionKeeper(
+            self, self.deployment_admin, lambda: self.maintenance.others, config.workers, clock_ms
+        )
+        administration.internal_methods[SERVED_VERSIONS] = self._versions.serve
         self._internal_methods = administration.internal_methods
         self._siblings = None if process is None else SiblingStatus(self, process)
         if self._siblings is not None:
@@ -457,6 +462,7 @@ class Node:
         await self.grpc.set_ready(self.router.ready)
         self._watch = asyncio.get_running_loop().create_task(self._update_health())
         self.attention.start()
+        self._versions.start()
 
     def _reconcile(self, log: LogNode, metadata: Coordination) -> Reconciler:
         """Start the reconciler, which may add partitions to this node and remove them."""
@@ -570,6 +576,7 @@ class Node:
         if self._watch is not None:
             self._watch.cancel()
         self.attention.close()
+        await self._versions.close()
         await self.administration.jobs.close()
         self._format_upgrade.close()
         self.deployments.close()

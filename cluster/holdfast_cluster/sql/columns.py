@@ -233,6 +233,10 @@ _DECLARATIONS = {
     "queues": """
         service deployment_id version length:u64 oldest_at:time reason capacity:u64 free_capacity:u64
     """,
+    "versions": """
+        version deployment_id state share:u32 ramp:u32 rolled_back_to:bool workers:u32 created_at:time
+        vacant_since:time
+    """,
     "workers": """
         name version deployment_id sdk state connected_at:time attempts:u64 capacity:u64 free_capacity:u64
     """,

@@ -605,6 +605,20 @@ class _Query:
                 **_capacity_columns(queue),
             }
 
+    def versions(self) -> Iterator[dict[str, Value]]:
+        for version in self._await(self._queries.workers()).versions:
+            yield {
+                "version": version.version,
+                "deployment_id": version.deployment.id,
+                "state": version.state,
+                "share": version.share,
+                "ramp": version.ramp,
+                "rolled_back_to": version.rolled_back_to,
+                "workers": len(version.workers),
+                "created_at": time_text(version.deployment.created_at_ms),
+                "vacant_since": time_text(version.vacant_since_ms) if version.vacant_since_ms else None,
+            }
+
     def workers(self) -> Iterator[dict[str, Value]]:
         for version in self._await(self._queries.workers()).versions:
             for worker in version.workers:
@@ -651,6 +665,7 @@ _GLOBAL: dict[str, Callable[[_Query], Iterator[dict[str, Value]]]] = {
     "sys_rules": _Query.rules_for_scopes,
     "nodes": _Query.nodes,
     "queues": _Query.queues,
+    "versions": _Query.versions,
     "workers": _Query.workers,
     "partitions": _Query.led_partitions,
 }

@@ -95,6 +95,7 @@ _STATUS_TEXTS: Mapping[str, str] = {
     "sys_user_limits": "scope l1 l2 level rule_pattern",
     "nodes": "name state zone fabric_address http_address grpc_address admin_address",
     "queues": "service deployment_id version",
+    "versions": "version deployment_id state",
     "workers": "name version deployment_id sdk state",
     "partitions": "leader replicas going_on",
     **dict.fromkeys(("sys_scheduler", "sys_vqueues", "sys_vqueue_meta", "sys_vqueue_entry_status"), ""),

@@ -31,7 +31,11 @@ from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_cluster.workers.relay import Relay, Tunnel
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
-from holdfast_partition_processor.catalog.worker_versions import superseded_services
+from holdfast_partition_processor.catalog.worker_versions import (
+    WorkerOffer,
+    split_release_warnings,
+    superseded_services,
+)
 from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX, DiscoveryError, validate
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import Deployment
@@ -223,14 +227,21 @@ class WorkersServicer:
             raise InvalidRequest(str(error)) from None
         except DiscoveryError as error:
             raise Refused(f"the worker's services are refused: {error}") from None
-        registration = await self._node.deployment_admin.register_version(request.version, manifest)
-        deployment = registration.deployment
+        share = request.ramp if request.HasField("ramp") else workers.FULL_SHARE
+        if share > workers.FULL_SHARE or len(request.source) > workers.VERSION_CHARACTERS_MAX:
+            raise InvalidRequest(f"ramp is at most {workers.FULL_SHARE} percent, and source is a hash")
+        offer = WorkerOffer(request.version, manifest, share, one_line(request.source))
+        registration = await self._node.deployment_admin.register_version(offer)
+        catalog = self._node.catalog
+        deployment = catalog.deployments.get(registration.deployment.id, registration.deployment)
         schedules = [spec for service in deployment.services for spec in service.schedules]
         return pb.RegisterResponse(
             deployment_id=deployment.id,
             created=registration.outcome is RegistrationOutcome.CREATED,
             notes=registration.notes,
-            superseded=superseded_services(self._node.catalog, deployment),
+            superseded=superseded_services(catalog, deployment),
+            share=deployment.use.share,
+            warnings=split_release_warnings(catalog, offer),
             schedule_inputs={spec.name: schedule_message(spec).input for spec in schedules},
         ).SerializeToString()
 

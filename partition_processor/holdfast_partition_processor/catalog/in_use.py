@@ -38,6 +38,13 @@ class ServiceUse(msgspec.Struct, frozen=True):
     in_use: RegisteredService
     ramp: RegisteredService | None = None
 
+    def share_of(self, deployment_id: str) -> int:
+        """Return the percentage of the new invocations that a deployment gets."""
+        ramped = 0 if self.ramp is None else self.ramp.deployment.use.share
+        if deployment_id == self.in_use.deployment.id:
+            return FULL_SHARE - ramped
+        return ramped if self.ramp is not None and deployment_id == self.ramp.deployment.id else 0
+
 
 def revisions_of(deployment: Deployment) -> tuple[int, ...]:
     """Return one revision for each service of the deployment, with 1 for any that its row lacks."""

@@ -15,16 +15,17 @@ from typing import NoReturn, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from holdfast._schedule_inputs import with_stored_inputs
 from holdfast._sdk_logger import SdkLogger
 from holdfast._worker.dialer import BackOff, Dialer
-from holdfast.codec import Codec
+from holdfast._worker.version import Release
+from holdfast.codec import Codec, CodecFailed, decode
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import worker_pb2 as pb
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.text import one_line
+from holdfast_proto.workers import FULL_SHARE, comparable_input
 
 logger = SdkLogger()
 
@@ -45,7 +46,7 @@ class Membership:
     def __init__(
         self,
         dialer: Dialer,
-        version: str,
+        release: Release,
         manifest: ep.DiscoverResponse,
         codec: Codec | None,
         connect: Callable[[str], contextlib.AbstractAsyncContextManager[Http2Protocol]],
@@ -57,7 +58,7 @@ class Membership:
         """The gRPC address of each node, by name; empty if the cluster does not know it."""
         self.on_nodes: Callable[[], None] = lambda: None
         self._dialer = dialer
-        self._version = version
+        self._version, self._source, self._ramp = release
         self._manifest = manifest
         self._codec = codec
         self._connect = connect
@@ -115,7 +116,9 @@ class Membership:
                 await asyncio.wait_for(self._poll_now.wait(), POLL_SECONDS)
 
     async def _register(self, connection: Http2Protocol, target: str) -> None:
-        request = pb.RegisterRequest(version=self._version, manifest=self._manifest)
+        request = pb.RegisterRequest(
+            version=self._version, manifest=self._manifest, ramp=self._ramp, source=self._source
+        )
         try:
             response = await self._call(connection, target, "Register", request, pb.RegisterResponse)
         except CallFailed as error:
@@ -128,24 +131,52 @@ class Membership:
         logger.info("%s version %s (%s) at %s", verb, self._version, one_line(response.deployment_id), target)
         for note in response.notes:
             logger.info("%s", one_line(note))
-        if response.superseded:
+        for warning in response.warnings:
+            logger.warning("%s", one_line(warning))
+        self._report_share(response)
+
+    def _report_share(self, response: pb.RegisterResponse) -> None:
+        stated = FULL_SHARE if self._ramp is None else self._ramp
+        if not response.HasField("share"):
+            if stated < FULL_SHARE:
+                logger.warning("the cluster runs an earlier release, which has no ramps and ignores this worker's")
+        elif response.share != stated:
+            logger.info(
+                "version %s keeps its share of %d%%: a worker can only raise it, and not once an operator has set it",
+                self._version, response.share,
+            )  # fmt: skip
+        elif stated < FULL_SHARE:
+            logger.info("version %s has a share of %d%% until it is promoted", self._version, stated)
+        if response.superseded and (response.share or not response.HasField("share")):
             logger.warning(
-                "version %s is not the latest of %s, so this worker only finishes its earlier invocations; "
-                "`holdfast workers rollback %s` makes it the latest again",
+                "version %s is not the latest of %s, so it gets new invocations only when the newer versions have lost "
+                "their workers, or at once after `holdfast workers rollback %s`",
                 self._version, one_line(", ".join(response.superseded)), self._version,
             )  # fmt: skip
 
     def _check_schedule_inputs(self, stored: Mapping[str, bytes]) -> None:
         """Raise WorkerRefused if the version was registered with another input for one of its schedules."""
-        own = self._manifest if self._codec is None else with_stored_inputs(self._manifest, self._codec, stored)
-        for service in own.services:
+        for service in self._manifest.services:
             for schedule in service.schedules:
                 name = f"{service.name}/{schedule.name}"
-                if stored.get(name) != schedule.input:
+                own, registered = self._decoded(schedule.input), self._decoded(stored.get(name))
+                if own is not None and own == registered:
+                    continue
+                if own is not None and registered is not None and comparable_input(own) == comparable_input(registered):
+                    logger.info("schedule %r keeps the times in its registered input until a new version", name)
+                else:
                     raise WorkerRefused(
                         f"version {self._version!r} is registered with another input for the schedule {name}, or with "
                         "one that this worker's codec can't decode; set a new HOLDFAST_VERSION"
                     )
+
+    def _decoded(self, content: bytes | None) -> bytes | None:
+        if content is None or self._codec is None:
+            return content
+        try:
+            return decode(self._codec, content)
+        except CodecFailed:
+            return None  # The caller refuses this worker.
 
     async def _call(
         self, connection: Http2Protocol, target: str, method: str, request: Message, response: type[ResponseT]

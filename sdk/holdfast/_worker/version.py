@@ -2,7 +2,8 @@
 
 The files are found by reading import statements, not by looking at what is loaded. So a module that a step imports only
 when it runs is included, and the result does not depend on what has run so far. Only contents are hashed, never paths,
-names or times. docs/deploying.md has the definition for users.
+names or times. The main program counts only if it defines handlers, so that all entry scripts of a release agree.
+docs/deploying.md has the definition for users.
 
 A *worker* is an app that connects to the nodes. Workers with the same version count as running the same code.
 """
@@ -16,20 +17,41 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.workers import comparable_schema
+from holdfast_proto.workers import comparable_input, comparable_schema
 
 VERSION_DIGITS = 16
 LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _OWN_PACKAGES = frozenset({"holdfast", "holdfast_proto", "holdfast_cluster"})
 
 
+class Release(NamedTuple):
+    """How a worker registers: its version, the hash of its source if the version is computed, and its ramp."""
+
+    version: str
+    source: str = ""
+    ramp: int | None = None
+
+
 def default_version(manifest: ep.DiscoverResponse, functions: Iterable[Callable[..., object]]) -> str:
     """Return the version of an app with these handler functions. Raises DefinitionError if their source is missing."""
-    digests = {hashlib.sha256(source).digest() for source in _sources(functions)}
-    digests.update(hashlib.sha256(_serialized(service)).digest() for service in manifest.services)
+    return version_of(manifest, source_hash(functions))
+
+
+def source_hash(functions: Iterable[Callable[..., object]]) -> str:
+    """Return a hash of the app's source files. Raises DefinitionError if they are missing."""
+    return _hash(_sources(functions))
+
+
+def version_of(manifest: ep.DiscoverResponse, source: str) -> str:
+    return _hash([source.encode(), *map(_serialized, manifest.services)])
+
+
+def _hash(parts: Iterable[bytes]) -> str:
+    digests = {hashlib.sha256(part).digest() for part in parts}
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()[:VERSION_DIGITS]
 
 
@@ -41,18 +63,19 @@ def _serialized(service: ep.ServiceManifest) -> bytes:
         handler.documentation = ""
         for payload in (handler.input, handler.output):
             payload.json_schema = comparable_schema(payload.json_schema)
+    for schedule in bare.schedules:
+        schedule.start_ms, schedule.end_ms = min(schedule.start_ms, 1), min(schedule.end_ms, 1)
+        schedule.input = comparable_input(schedule.input)
+    bare.handlers.sort(key=lambda handler: handler.name)  # A program may define them in a loop over a set.
+    bare.schedules.sort(key=lambda schedule: schedule.name)
     return bare.SerializeToString(deterministic=True)
 
 
 def _sources(functions: Iterable[Callable[..., object]]) -> Iterator[bytes]:
-    """Yield the content of the handlers' files, of the main program, and of the app's files that they import."""
+    """Yield the content of the handlers' files, and of the app's files that they import."""
     pending = [_module_of(function) for function in functions]
     app_packages = {package.partition(".")[0] for _, package in pending}
     pending += [found for _, package in list(pending) for found in _app_files(package, app_packages)]
-    main = sys.modules["__main__"]
-    main_file, main_package = Path(getattr(main, "__file__", None) or ""), main.__package__ or ""
-    if main_file.suffix == ".py" and _is_in_app(main_package.partition(".")[0], main_file, app_packages):
-        pending.append((main_file, main_package))
     seen: set[Path] = set()
     while pending:
         path, package = pending.pop()

@@ -37,6 +37,8 @@ CLIENT_COMMANDS = [
     ("cluster", "resume"),
     ("workers", "list"),
     ("workers", "rollback", "shop-1"),
+    ("workers", "ramp", "shop-1", "10"),
+    ("workers", "promote", "shop-1"),
     ("backup", "status"),
     ("backup", "now"),
     ("backup", "verify"),

@@ -24,7 +24,7 @@ ONE_ATTEMPT = {
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    started = start_node(tmp_path_factory.mktemp("workers"))
+    started = start_node(tmp_path_factory.mktemp("workers"), "--set", "workers.grace=1h")  # No version takes over.
     yield started
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
@@ -130,11 +130,11 @@ async def test_defaults_that_differ_between_processes_do_not_change_the_version(
         assert "other types" in await refusal(node, first, services[2])
 
 
-async def test_a_version_that_drops_a_service_logs_the_command_that_retires_it(node, caplog):
+async def test_a_version_that_renames_a_service_logs_the_command_that_retires_it(node, caplog):
     caplog.set_level(logging.INFO, "holdfast")
     async with worker(node, "drop-1", labelled("stays", "old"), labelled("dropped", "old")):
         pass
-    async with worker(node, "drop-2", labelled("stays", "new")):
+    async with worker(node, "drop-2", labelled("stays", "new"), labelled("renamed", "new")):
         (remove,) = re.findall(r"lacks dropped,.*`holdfast (.*)`", caplog.text)
         await command(node, *shlex.split(remove), "--yes")
         assert await call(node, "stays/who") == "new"

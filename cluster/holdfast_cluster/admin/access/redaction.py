@@ -34,7 +34,7 @@ _VISIBLE: Mapping[str, str] = {
     "EndpointState": "failure",
     "ListWorkersResponse": "silent_nodes",
     "Queue": "service deployment_id version",  # Its reason comes from the app.
-    "WorkerVersion": "version",
+    "WorkerVersion": "version state",
     "Worker": "name sdk nodes relayed_nodes",
     "ListServicesResponse": "",
     "Service": "deployment_id",

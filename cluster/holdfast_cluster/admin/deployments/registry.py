@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from functools import partial
 from typing import Protocol
 
 import msgspec
@@ -30,13 +31,14 @@ from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, NotUpgraded, Refused, Unavailable
 from holdfast_cluster.routing.router import Router
-from holdfast_partition_processor.catalog.catalog import RegisteredService, Settings
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, RegisteredService, Settings
 from holdfast_partition_processor.catalog.handler_options import (
     HANDLER_TYPES,
     OptionRefused,
     ineffective_options,
     read_options,
 )
+from holdfast_partition_processor.catalog.in_use import is_replaced
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
     Manifest,
@@ -45,7 +47,7 @@ from holdfast_partition_processor.catalog.registration import (
     plan_move,
     plan_registration,
 )
-from holdfast_partition_processor.catalog.worker_versions import plan_rollback, plan_version
+from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_choice, plan_version
 from holdfast_partition_processor.endpoints.address import MalformedAddress, check_length, normal_address
 from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UNREACHABLE, DiscoveryError, discover
 from holdfast_partition_processor.endpoints.http.discovery import discover_http
@@ -62,22 +64,29 @@ from holdfast_partition_processor.model.command import (
     Deployment,
     HandlerOptions,
     HttpEndpoint,
+    OperatorChoice,
     PutDocument,
     RegisterDeployment,
     RemoveDeployment,
     Service,
+    SetVersionUse,
+    VersionUse,
 )
-from holdfast_partition_processor.model.release import UpgradeIncomplete
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import VERSION_USE_FORMAT, UpgradeIncomplete
 from holdfast_proto.endpoint_pb2 import Options
 from holdfast_proto.identifiers import new_deployment_id
 from holdfast_proto.quantity import format_duration
-from holdfast_proto.workers import address_of_version, check_version, version_at
+from holdfast_proto.workers import FULL_SHARE, address_of_version, check_version, version_at
 
 DISCOVERY_SECONDS_MAX = 10.0
 METADATA_MAX = 64
 METADATA_CHARACTERS_MAX = 1_024
 REMOVED_VERSION = "removed-worker-version/"
 """The prefix of the documents that mark removed versions, so that their workers can't register them as new ones."""
+REMOVED_BY_OPERATOR = b"removed"
+"""The mark of a version whose workers are refused. Any other mark is the `VersionUse` with which it may return."""
+_decode_use = msgspec.msgpack.Decoder(VersionUse).decode
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -151,26 +160,32 @@ class DeploymentAdmin:
         applied = self._host.catalog.deployments.get(planned.deployment.id, planned.deployment)
         return Registration(planned.outcome, applied, planned.notes)
 
-    async def register_version(self, version: str, manifest: Manifest) -> Registration:
+    async def register_version(self, offer: WorkerOffer) -> Registration:
         """Register a version of workers, unless it is known.
 
         Raises Refused, NotUpgraded, ResourceExhausted, Unavailable.
         """
         async with self._lock:
-            catalog = self._host.catalog
-            if catalog.by_address(address_of_version(version)) is None and self._was_removed(version):
+            catalog, version = self._host.catalog, offer.version
+            mark = None if catalog.by_address(address_of_version(version)) else self._removal_mark(version)
+            if mark == REMOVED_BY_OPERATOR:
                 raise Refused(
                     f"version {version!r} was removed, so it does not become the latest again; start a newer version, "
                     f"or run `holdfast workers rollback {version}` first"
                 )
+            former = None if mark is None else _decode_use(mark)
             try:
-                planned = plan_version(catalog, manifest, version, self._new_id(), self._clock_ms())
+                planned = plan_version(catalog, offer, self._new_id(), self._clock_ms(), former)
             except IncompatibleDeployment as error:
                 raise Refused(error.message) from error
+            row = planned.deployment
             if planned.outcome is RegistrationOutcome.UNCHANGED:
                 return planned
+            if planned.outcome is RegistrationOutcome.OVERWRITTEN:
+                await self._change(lambda request: SetVersionUse(((row.id, row.use),), request))
+                return planned
             try:
-                reply = await self._change(lambda request: RegisterDeployment(planned.deployment, request))
+                reply = await self._change(lambda request: RegisterDeployment(row, request, is_return=bool(former)))
             except Refused as error:
                 if isinstance(error.__cause__, UpgradeIncomplete):
                     raise NotUpgraded(error.message) from error  # The worker waits for the upgrade.
@@ -180,30 +195,76 @@ class DeploymentAdmin:
             return self._note_option_warnings(planned)
 
     async def roll_back(self, version: str, *, dry_run: bool = False) -> Registration | None:
-        """Make a version of workers the latest again. If it was removed, admit it again and return None.
+        """Put a version of workers in use. If it was removed, that happens when it returns, and the result is None.
 
         Raises InvalidRequest, NotFound, ResourceExhausted, Unavailable.
         """
-        try:
-            check_version(version)
-        except ValueError as error:
-            raise InvalidRequest(str(error)) from None
         async with self._lock:
-            deployment = self._host.catalog.by_address(address_of_version(version))
-            if deployment is None:
-                if not self._was_removed(version):
-                    raise NotFound(f"version {version!r} is not registered; `holdfast workers list` shows the versions")
-                if not dry_run:
-                    await self._change(lambda request: PutDocument(REMOVED_VERSION + version, None, request))
-                return None
-            planned = plan_rollback(self._host.catalog, deployment)
-            if not dry_run and planned.outcome is not RegistrationOutcome.UNCHANGED:
-                await self._change(lambda request: RegisterDeployment(planned.deployment, request))
-            return planned
+            deployment = self._host.catalog.by_address(_address_of(version))
+            if deployment is not None:
+                return await self._choose(deployment, FULL_SHARE, OperatorChoice.ROLLBACK, dry_run)
+            mark = self._removal_mark(version)
+            if mark is None:
+                raise _unknown_version(version)
+            if not dry_run:
+                chosen = VersionUse(choice=OperatorChoice.ROLLBACK, newest_at_ms=self._clock_ms())
+                await self._mark(version, None if mark == REMOVED_BY_OPERATOR else msgspec.msgpack.encode(chosen))
+            return None
 
-    def _was_removed(self, version: str) -> bool:
+    async def ramp(self, version: str, share: int, *, dry_run: bool = False) -> Registration:
+        """Make a version of workers the newest, with ``share`` percent of the new invocations.
+
+        Raises InvalidRequest, NotFound, Refused until all nodes are upgraded, ResourceExhausted, Unavailable.
+        """
+        async with self._lock:
+            deployment = self._host.catalog.by_address(_address_of(version))
+            if deployment is None:
+                raise _unknown_version(version)
+            choice = OperatorChoice.SHARE if share < FULL_SHARE else OperatorChoice.NONE
+            return await self._choose(deployment, share, choice, dry_run)
+
+    async def _choose(self, deployment: Deployment, share: int, choice: OperatorChoice, dry_run: bool) -> Registration:
+        planned = plan_choice(self._host.catalog, deployment, share, choice)
+        if dry_run or planned.outcome is RegistrationOutcome.UNCHANGED:
+            return planned
+        if choice is OperatorChoice.ROLLBACK and self._host.processors[CATALOG_PARTITION].behind(VERSION_USE_FORMAT):
+            await self._change(lambda request: RegisterDeployment(deployment, request))  # The newest is in use.
+        else:
+            uses = ((deployment.id, planned.deployment.use),)
+            await self._change(lambda request: SetVersionUse(uses, request, newest=deployment.id))
+        return replace(planned, deployment=self.deployment(deployment.id))
+
+    async def update_uses(self, plan: Callable[[Catalog], Mapping[str, VersionUse]]) -> bool:
+        """Store the uses that ``plan`` returns, by deployment id, and return whether there were any."""
+        if not plan(self._host.catalog):
+            return False
+        async with self._lock:
+            uses = tuple(plan(self._host.catalog).items())
+            if uses:
+                await self._change(lambda request: SetVersionUse(uses, request))
+        return bool(uses)
+
+    async def remove_unused(self, removable: Callable[[Catalog], Set[str]]) -> list[Deployment]:
+        """Remove the versions whose ids ``removable`` returns, unless they have invocations, and return them."""
+        candidates = [self.deployment(each) for each in removable(self._host.catalog)]
+        counts = await self.count(candidates) if candidates else []
+        removed: list[Deployment] = []
+        for row in [row for row, count in zip(candidates, counts, strict=True) if not count]:
+            async with self._lock:
+                # An unchanged row has been vacant throughout the count, so no invocation has begun there meanwhile.
+                if self._host.catalog.deployments.get(row.id) == row and row.id in removable(self._host.catalog):
+                    await self._mark(version_at(row.address) or "", _mark_of(row))
+                    await self._change(partial(RemoveDeployment, row.id))
+                    removed.append(row)
+        return removed
+
+    def _removal_mark(self, version: str) -> bytes | None:
         storage = self._host.processors[CATALOG_PARTITION].storage
-        return storage.get(t.DOCUMENTS, b"", (REMOVED_VERSION + version).encode()) is not None
+        return storage.get(t.DOCUMENTS, b"", (REMOVED_VERSION + version).encode())
+
+    async def _mark(self, version: str, mark: bytes | None) -> None:
+        """Store a version's mark. It has no effect while the deployment exists, so it can precede the removal."""
+        await self._change(lambda request: PutDocument(REMOVED_VERSION + version, mark, request))
 
     async def move(
         self,
@@ -272,8 +333,8 @@ class DeploymentAdmin:
             if not force:
                 await self._check_unused(deployment)
             if (version := version_at(deployment.address)) is not None:
-                # The mark comes first, and has no effect while the deployment exists, so a crash in between is safe.
-                await self._change(lambda request: PutDocument(REMOVED_VERSION + version, b"removed", request))
+                may_return = deployment.has_lost_workers and not force
+                await self._mark(version, _mark_of(deployment) if may_return else REMOVED_BY_OPERATOR)
             reply = await self._change(lambda request: RemoveDeployment(deployment_id, request))
         if reply.outcome is Outcome.NOT_FOUND:
             raise unknown_deployment(deployment_id)
@@ -293,9 +354,9 @@ class DeploymentAdmin:
         return found
 
     def latest_of(self, deployment: Deployment) -> list[str]:
-        """Return the services whose new invocations go to ``deployment``."""
-        services = self._host.catalog.services
-        return [item.name for item in deployment.services if services[item.name].deployment.id == deployment.id]
+        """Return the services whose new invocations go to ``deployment``, all or a share of them."""
+        uses = self._host.catalog.uses
+        return [item.name for item in deployment.services if uses[item.name].share_of(deployment.id)]
 
     async def count(self, deployments: Sequence[Deployment]) -> list[int]:
         """Count the unfinished invocations of each deployment."""
@@ -427,6 +488,22 @@ def _checked_metadata(metadata: Mapping[str, str]) -> Metadata:
     return tuple(sorted(metadata.items()))
 
 
+def _mark_of(version: Deployment) -> bytes:
+    return msgspec.msgpack.encode(replace(version.use, newest_at_ms=version.newest_at_ms))
+
+
+def _address_of(version: str) -> str:
+    try:
+        check_version(version)
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from None
+    return address_of_version(version)
+
+
+def _unknown_version(version: str) -> NotFound:
+    return NotFound(f"version {version!r} is not registered; `holdfast workers list` shows the versions")
+
+
 def unknown_deployment(deployment_id: str) -> NotFound:
     return NotFound(f"deployment {deployment_id[:80]!r} is not registered")
 
@@ -441,8 +518,19 @@ async def _count_local(
     """Count the unfinished invocations of each deployment in the given partitions."""
     leading = [invoker for number, invoker in invokers.items() if number in partitions]
     started = [set[bytes]().union(*(invoker.invocations_at(each) for invoker in leading)) for each in deployments]
-    others = await count_pinned([partition.storage for partition in partitions.values()], set[bytes]().union(*started))
+    storages = [partition.storage for partition in partitions.values()]
+    awaited = partial(_awaited_version, leading[0].catalog()) if leading else lambda _: ""
+    others = await count_pinned(storages, set[bytes]().union(*started), awaited)
     return [len(ids) + others[each] for each, ids in zip(deployments, started, strict=True)]
+
+
+def _awaited_version(catalog: Catalog, row: Invocation) -> str:
+    """Return the id of the replaced version that alone can run an unpinned invocation, or else an empty string."""
+    try:
+        deployment = catalog.route(row.target, row.id).deployment
+    except CatalogError:
+        return ""
+    return deployment.id if is_replaced(deployment, catalog.uses) else ""
 
 
 async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[int]:

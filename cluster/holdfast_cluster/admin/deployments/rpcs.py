@@ -27,6 +27,7 @@ from holdfast_partition_processor.catalog.registration import Registration, Regi
 from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.workers import FULL_SHARE
 
 _OUTCOMES = {
     RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,
@@ -79,11 +80,12 @@ class DeploymentRpcs:
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
         response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
         if request.count_invocations:
-            for item, pinned in zip(
-                response.deployments, await self._node.deployment_admin.count(oldest_first), strict=True
-            ):
+            counts = await self._node.deployment_admin.count(oldest_first)
+            for item, pinned in zip(response.deployments, counts, strict=True):
                 item.pinned_invocations = pinned
-                item.drained = not pinned and not any(service.latest for service in item.services)
+                item.drained = not pinned and not any(
+                    catalog.uses[each.name].share_of(item.id) for each in item.services
+                )
         await add_endpoint_states(self._node.endpoints, catalog, response.deployments)
         return response
 
@@ -108,7 +110,7 @@ class DeploymentRpcs:
 
     @operation(OPERATE, leader_of=catalog_partition, rest="POST /workers/rollback")
     async def RollBackWorkers(self, request: pb.RollBackWorkersRequest) -> pb.RollBackWorkersResponse:
-        """Make a version of workers the latest again."""
+        """Send all new invocations to a version of workers."""
         version = request.version.strip()
         planned = await self._node.deployment_admin.roll_back(version, dry_run=request.dry_run)
         if planned is None:
@@ -120,6 +122,19 @@ class DeploymentRpcs:
         )
         if not self._node.sessions.processes_at(planned.deployment.address):
             response.notes.append("no worker of this version is connected; new invocations wait until one is")
+        return response
+
+    @operation(OPERATE, leader_of=catalog_partition, rest="POST /workers/ramp")
+    async def RampWorkers(self, request: pb.RampWorkersRequest) -> pb.RampWorkersResponse:
+        """Set a version's share of new invocations, in percent. 100 promotes it."""
+        if not request.HasField("share") or request.share > FULL_SHARE:
+            raise InvalidRequest(f"share must be a percentage from 0 to {FULL_SHARE}")
+        admin = self._node.deployment_admin
+        planned = await admin.ramp(request.version.strip(), request.share, dry_run=request.dry_run)
+        shown = deployment_message(self._node.catalog, planned.deployment)
+        response = pb.RampWorkersResponse(deployment=shown, notes=planned.notes)
+        if not self._node.sessions.processes_at(planned.deployment.address):
+            response.notes.append("no worker of this version is connected; it gets its share when one is")
         return response
 
 

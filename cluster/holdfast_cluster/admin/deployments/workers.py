@@ -16,6 +16,9 @@ from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.routing.admin_error import AdminError
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.in_use import is_replaced
+from holdfast_partition_processor.model.command import Deployment, OperatorChoice
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.text import one_line
 from holdfast_proto.workers import version_at
@@ -59,9 +62,30 @@ async def list_workers(node: AdminNode, others: NodeRequests | None) -> pb.ListW
     for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
         if (version := version_at(deployment.address)) is not None:
             workers = _merged(worker for each in reported if each.version == version for worker in each.workers)
-            shown = deployment_message(node.catalog, deployment)
-            response.versions.add(version=version, deployment=shown, workers=workers)
+            response.versions.append(_version_message(node.catalog, deployment, version, workers))
     return response
+
+
+def _version_message(
+    catalog: Catalog, deployment: Deployment, version: str, workers: list[pb.Worker]
+) -> pb.WorkerVersion:
+    uses, own = [catalog.uses[service.name] for service in deployment.services], deployment.id
+    if any(use.ramp is not None and use.ramp.deployment.id == own for use in uses):
+        state = "ramp"
+    elif any(use.in_use.deployment.id == own for use in uses) and not is_replaced(deployment, catalog.uses):
+        state = "in use"
+    else:
+        state = "vacant" if deployment.has_lost_workers else "standby"
+    return pb.WorkerVersion(
+        version=version,
+        deployment=deployment_message(catalog, deployment),
+        workers=workers,
+        state=state,
+        share=0 if state == "vacant" else min(filter(None, (use.share_of(own) for use in uses)), default=0),
+        ramp=deployment.use.share,
+        rolled_back_to=deployment.use.choice is OperatorChoice.ROLLBACK,
+        vacant_since_ms=deployment.use.vacant_since_ms,
+    )
 
 
 def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:

@@ -132,13 +132,17 @@ def matches(conditions: Sequence[Condition], row: Invocation, invoker: Invoker |
     return all(condition.holds(read) for condition in conditions)
 
 
-async def count_pinned(storages: Sequence[Storage], excluded: Set[bytes]) -> Counter[str]:
-    """Count the unfinished invocations that are pinned to each deployment, except the ``excluded`` ids."""
+async def count_pinned(
+    storages: Sequence[Storage], excluded: Set[bytes], awaited: Callable[[Invocation], str] = lambda _: ""
+) -> Counter[str]:
+    """Count the unfinished invocations that are pinned to each deployment, except the ``excluded`` ids.
+
+    One that is not pinned counts for the deployment that ``awaited`` returns."""
     count: Counter[str] = Counter()
     for storage in storages:
         async for rows in _scan_in_batches(storage):
             live = [row for row in rows if row.status is not Status.COMPLETED]
-            count.update([row.deployment for row in live if row.id not in excluded])
+            count.update([row.deployment or awaited(row) for row in live if row.id not in excluded])
     return count
 
 

@@ -13,6 +13,7 @@ from holdfast_cluster.cli.common.durations import format_span, local_time, now_m
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_json, print_table, printable
 from holdfast_cluster.cli.services.deployments import format_revision
+from holdfast_proto.workers import FULL_SHARE, parse_share
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -20,14 +21,17 @@ if TYPE_CHECKING:
 
 @click.group()
 def workers() -> None:
-    """List workers and their versions, and roll back to a version.
+    """List workers and their versions, and choose the version that gets new invocations.
 
     A worker is a process that runs handlers and connects to the cluster (HOLDFAST_CONNECT). All workers of one version
-    are one deployment. A version becomes the latest when its first worker connects.
+    are one deployment. New invocations go to the newest version that has workers, so a deployment or a rollback needs
+    no command.
 
     \b
     Examples:
       holdfast workers list
+      holdfast workers ramp shop-1.4.2 10
+      holdfast workers promote shop-1.4.2
       holdfast workers rollback shop-1.4.1
     """
 
@@ -37,9 +41,10 @@ def workers() -> None:
 def list_workers(address: str, as_json: bool) -> None:
     """List the versions, oldest first, their workers, and the queues.
 
-    A service is shown in brackets if its new invocations go to another deployment. A node is marked as relayed if the
-    worker reaches it through another node. "Free" is the part of a worker's concurrency, or else of its step threads,
-    that new work could use.
+    "Share" is the part of the new invocations that a version gets. A version on standby has workers and gets none, and
+    a vacant one has lost its workers. A service is shown in brackets if another deployment is in use for it. A node is
+    marked as relayed if the worker reaches it through another node. "Free" is the part of a worker's concurrency, or
+    else of its step threads, that new work could use.
 
     \b
     Example:
@@ -53,12 +58,14 @@ def list_workers(address: str, as_json: bool) -> None:
         print_json(document_of(response))
         return
     print_table(
-        ["version", "deployment", "registered", "workers>", "services"],
+        ["version", "deployment", "registered", "state", "share>", "workers>", "services"],
         [
             [
                 each.version,
                 each.deployment.id,
                 local_time(each.deployment.created_at_ms),
+                _state(each),
+                f"{each.share}%" if each.state else "",
                 f"{len(each.workers):,}",
                 ", ".join(map(format_revision, each.deployment.services)),
             ]
@@ -83,10 +90,11 @@ def list_workers(address: str, as_json: bool) -> None:
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @client_options
 def rollback(version: str, dry_run: bool, address: str, as_json: bool) -> None:
-    """Make VERSION the latest again, with its schedules and limits. In-flight invocations stay on their versions.
+    """Send all new invocations to VERSION, and apply its schedules and limits, although newer versions have workers.
 
-    Start the version's workers first, or new invocations wait for them. A version that was removed is admitted again,
-    and becomes the latest when its next worker connects.
+    This holds until a new version connects, or until `holdfast workers promote` or `ramp`, even while VERSION has no
+    workers: new invocations then wait for them. For a version that was removed, it begins when its next worker
+    connects.
 
     \b
     Example:
@@ -108,6 +116,66 @@ def rollback(version: str, dry_run: bool, address: str, as_json: bool) -> None:
         click.echo(f"unchanged: version {version} is the latest")
     for note in response.notes:
         click.echo(f"note: {advice(note)}", err=True)
+
+
+def _share(_: click.Context, __: click.Parameter, given: str) -> int:
+    try:
+        return parse_share(given)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+@workers.command(short_help="Give a version a share of the new invocations.")
+@click.argument("version")
+@click.argument("percent", callback=_share)
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@client_options
+def ramp(version: str, percent: int, dry_run: bool, address: str, as_json: bool) -> None:
+    """Make VERSION the newest, and give it PERCENT of the new invocations, by key for objects and workflows.
+
+    The rest go to the newest other version that has workers, whose schedules and limits apply. This overrides the
+    HOLDFAST_RAMP of the version's workers.
+
+    \b
+    Example:
+      holdfast workers ramp shop-1.4.2 10
+    """
+    _set_share(version, percent, dry_run, address, as_json)
+
+
+@workers.command(short_help="Give a version all new invocations.")
+@click.argument("version")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@client_options
+def promote(version: str, dry_run: bool, address: str, as_json: bool) -> None:
+    """Make VERSION the newest, and end its ramp and any rollback. It is in use while it has workers.
+
+    \b
+    Example:
+      holdfast workers promote shop-1.4.2
+    """
+    _set_share(version, FULL_SHARE, dry_run, address, as_json)
+
+
+def _set_share(version: str, share: int, dry_run: bool, address: str, as_json: bool) -> None:
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        request = admin_pb2.RampWorkersRequest(version=version, share=share, dry_run=dry_run)
+        response = node.rpc(node.admin.RampWorkers, request)
+    if as_json:
+        print_json(document_of(response) | {"dry_run": dry_run})
+        return
+    click.echo(f"version {version} {'would have' if dry_run else 'has'} a share of {share}%: {response.deployment.id}")
+    for note in response.notes:
+        click.echo(f"note: {advice(note)}", err=True)
+
+
+def _state(version: admin_pb2.WorkerVersion) -> str:
+    if version.rolled_back_to:
+        return f"{version.state} (rollback)"
+    is_pending = version.state and version.ramp < FULL_SHARE and version.ramp != version.share
+    return f"{version.state} (set to {version.ramp}%)" if is_pending else version.state
 
 
 def _row(version: str, worker: admin_pb2.Worker) -> list[str]:

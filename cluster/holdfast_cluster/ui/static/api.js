@@ -101,6 +101,7 @@ export const moveDeployment = (id, body) => rest("PATCH", `deployments/${part(id
 export const removeDeployment = (id, force) => rest("DELETE", `deployments/${part(id)}?${parameters({ force })}`, undefined, 60);
 export const removeDeployments = deployment_ids => rest("POST", "deployments/bulk-delete", { deployment_ids }, 60);
 export const workers = () => rest("GET", "workers");
+export const rampWorkers = (version, share, dry_run) => rest("POST", "workers/ramp", { version, share, dry_run });
 export const rollBackWorkers = (version, dry_run) => rest("POST", "workers/rollback", { version, dry_run });
 /** Counts the unfinished invocations by service, deployment and status. */
 export const unfinishedCounts = () =>

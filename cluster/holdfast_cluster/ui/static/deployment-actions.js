@@ -1,4 +1,4 @@
-// The dialogs that register, move and remove deployments, and that roll back to a version of workers.
+// The dialogs that register, move and remove deployments, and that ramp or roll back to a version of workers.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
@@ -133,6 +133,26 @@ export function removeDrainedDeployments() {
 	});
 }
 
+/** Sets a version's share of the new invocations. */
+export function rampWorkers(version, current) {
+	const shareOf = ({ share }) => {
+		const digits = /^\s*(\d{1,3})\s*%?\s*$/.exec(share)?.[1];
+		if (!digits || Number(digits) > 100) throw new InputError("Enter a whole percentage from 0 to 100.");
+		return Number(digits);
+	};
+	const describe = ({ notes: texts }, sentence) => [h("p", sentence), texts.map(text => warning(richText(text)))];
+	return formDialog({
+		title: `Set the share of ${version}`,
+		explanation: "It becomes the newest version and gets this share of the new invocations, by key for objects and workflows. 100 promotes it.",
+		fields: [{ name: "share", label: "Share", hint: "in percent", required: true, placeholder: String(current) }],
+		preview: async values => describe(await api.rampWorkers(version, shareOf(values), true), `It will have a share of ${shareOf(values)}%.`),
+		confirm: "Set share",
+		command: values => commandLine("workers", "ramp", version, String(shareOf(values))),
+		submit: values => api.rampWorkers(version, shareOf(values), false),
+		result: answer => describe(answer, "The share is set.")
+	});
+}
+
 /** Makes a version of workers the latest again. Without `version` the user enters one, which may have been removed. */
 export function rollBackWorkers(version) {
 	const describe = ({ changed, deployment, notes: texts }, sentence) => [
@@ -142,7 +162,7 @@ export function rollBackWorkers(version) {
 	];
 	return formDialog({
 		title: version ? `Roll back to ${version}?` : "Roll back to a version",
-		explanation: "New invocations, schedules and limits follow this version again. Unfinished invocations stay on their versions.",
+		explanation: "New invocations, schedules and limits follow this version, even while it has no workers, until a new version connects or one is promoted.",
 		fields: [!version && { name: "version", label: "Version", required: true }],
 		preview: async values => describe(await api.rollBackWorkers(version ?? values.version, true), "It will be the latest for these services."),
 		confirm: "Roll back",

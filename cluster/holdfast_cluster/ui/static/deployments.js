@@ -1,7 +1,7 @@
 // The deployments page: the endpoints that nodes dial, and the versions of workers with their connected processes.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { moveDeployment, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
+import { moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { ago, coversCluster, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
@@ -13,7 +13,7 @@ export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
 	return h("span", { class: `state ${shape}`, title: failure || null }, icon(shape), h("span", word, state === "down" && since_ms > 0 && [" for ", ago(since_ms)]));
 }
 
-const isLatest = deployment => deployment.services.some(one => one.latest);
+const isLatest = deployment => deployment.isRamp || deployment.services.some(one => one.latest);
 
 export default function deployments({ load }) {
 	const button = (label, action, props) => actionButton("operate", label, () => action().then(load), props);
@@ -26,7 +26,8 @@ export default function deployments({ load }) {
 		async load() {
 			const [all, workers, unfinished] = await Promise.all([api.deployments(), api.unlessForbidden(api.workers()), api.unfinishedCounts()]);
 			const pinned = id => unfinished.reduce((sum, row) => sum + (row.deployment === id ? row.n : 0), 0);
-			return { all: all.map(one => ({ ...one, pinned: pinned(one.id) })).reverse(), workers, unfinished };
+			const isRamp = id => workers?.versions.some(one => one.deployment.id === id && one.state === "ramp");
+			return { all: all.map(one => ({ ...one, pinned: pinned(one.id), isRamp: isRamp(one.id) })).reverse(), workers, unfinished };
 		},
 		view({ all, workers, unfinished }) {
 			const versionOf = deployment => workers?.versions.find(one => one.deployment.id === deployment.id);
@@ -65,18 +66,27 @@ export default function deployments({ load }) {
 		);
 	}
 
-	function version(deployment, { version: name, workers }) {
+	function version(deployment, { version: name, workers, state: use, share, ramp, rolled_back_to: isChosen }) {
 		const isNeeded = deployment.pinned > 0 || isLatest(deployment);
 		const status = workers.length ? state("completed", count(workers.length, "worker")) : state(isNeeded ? "failed" : "pending", "no worker");
 		return card(
 			deployment,
 			!workers.length,
 			[status, h("b", name)],
+			use &&
+				h(
+					"p",
+					h("span.tag", use),
+					share > 0 && ` It gets ${share}% of the new invocations.`,
+					ramp < 100 && ramp !== share && ` Its share is set to ${ramp}%.`,
+					isChosen && " An operator has rolled back to it."
+				),
 			!workers.length && isNeeded && h("p.bad", "No worker of this version is connected, so its invocations wait."),
 			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
 				"footer.actions",
 				deployment.services.some(one => !one.latest) && clusterButton("Make latest…", () => rollBackWorkers(name)),
+				clusterButton("Set share…", () => rampWorkers(name, ramp)),
 				button("Remove…", () => removeDeployment(deployment, `version ${name}`))
 			)
 		);
@@ -106,7 +116,7 @@ function card(deployment, isDown, title, ...more) {
 			"p",
 			services.map((one, n) => [
 				n > 0 && ", ",
-				one.latest ? link(`services/${url(one.name)}`, {}, one.name) : quiet(`${one.name} (revision ${one.revision}, superseded)`)
+				one.latest || deployment.isRamp ? link(`services/${url(one.name)}`, {}, one.name) : quiet(`${one.name} (revision ${one.revision}, superseded)`)
 			])
 		),
 		h(

@@ -173,6 +173,11 @@ class WorkerPool:
         return len(self._accepting)
 
     @property
+    def is_served(self) -> bool:
+        """Whether a worker takes new attempts, and responds or has announced its silence."""
+        return any(not session.is_stalled or session.mux.may_be_silent for session in self._accepting)
+
+    @property
     def accepting(self) -> list[Session]:
         """The sessions that get new attempts."""
         return [session.mux for session in self._accepting]

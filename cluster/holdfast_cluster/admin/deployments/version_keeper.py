@@ -1,0 +1,108 @@
+"""Makes the versions follow their workers. It works only on the leader of partition 0, so there is one writer.
+
+It asks all nodes which versions have workers, and stores what `catalog.presence` concludes. A worker holds a session
+with every node, so a node that does not respond hides none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import NoReturn
+
+import msgspec
+
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.config.config import WorkersConfig
+from holdfast_cluster.routing.admin_error import AdminError
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.presence import Presence
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.release import VERSION_USE_FORMAT
+from holdfast_proto.workers import version_at
+
+logger = logging.getLogger(__name__)
+
+SERVED_VERSIONS = "ServedVersions"
+"""The internal method that returns the versions for which a node has a worker."""
+POLL_SECONDS = 0.5
+COUNTS_PER_PERIOD = 2
+"""How often invocations are counted within ``workers.remove_after``. That takes a scan, so it is done rarely."""
+
+
+class VersionKeeper:
+    def __init__(
+        self,
+        node: AdminNode,
+        deployments: DeploymentAdmin,
+        others: Callable[[], NodeRequests | None],
+        config: WorkersConfig,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._node = node
+        self._deployments = deployments
+        self._others = others
+        self._clock_ms = clock_ms
+        self._count_seconds = config.remove_after_ms / 1000 / COUNTS_PER_PERIOD
+        self._presence = Presence(grace_ms=config.grace_ms, remove_after_ms=config.remove_after_ms)
+        self._tasks: list[asyncio.Task[NoReturn]] = []
+
+    def start(self) -> None:
+        duties = (self._follow_workers, POLL_SECONDS), (self._remove_unused, self._count_seconds)
+        self._tasks = [asyncio.get_running_loop().create_task(self._repeat(*each)) for each in duties]
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def serve(self, _: bytes) -> bytes:
+        return msgspec.json.encode(self._served_here())
+
+    async def _repeat(self, duty: Callable[[], Awaitable[None]], seconds: float) -> NoReturn:
+        while True:
+            await asyncio.sleep(seconds)
+            processor = self._node.processors.get(CATALOG_PARTITION)
+            if processor is None or not processor.is_leading or processor.behind(VERSION_USE_FORMAT):
+                self._presence.forget()
+                continue
+            try:
+                await duty()
+            except AdminError as error:
+                logger.info("the versions of workers are updated later: %s", error.message)
+            except Exception:
+                logger.exception("updating the versions of workers failed")
+
+    def _served_here(self) -> set[str]:
+        return {pool.version for pool in self._node.sessions.worker_pools.values() if pool.is_served}
+
+    async def _follow_workers(self) -> None:
+        served, before = self._served_here(), self._node.catalog
+        if {version_at(each.address) for each in before.deployments.values()} - {None, *served}:
+            for answer in (await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS)).values():
+                served |= set() if answer is None else msgspec.json.decode(answer, type=set[str])
+        now_ms = self._clock_ms()
+        self._presence.observe(before.deployments.values(), served | self._served_here(), now_ms)
+        if await self._deployments.update_uses(lambda catalog: self._presence.changes(catalog.deployments, now_ms)):
+            _log_changes(before, self._node.catalog)
+
+    async def _remove_unused(self) -> None:
+        def removable(catalog: Catalog) -> set[str]:
+            return {each.id for each in self._presence.removable(catalog.deployments, self._clock_ms())}
+
+        for deployment in await self._deployments.remove_unused(removable):
+            logger.info("removed version %s, which has no workers and no invocations", version_at(deployment.address))
+
+
+def _log_changes(before: Catalog, after: Catalog) -> None:
+    for row in after.deployments.values():
+        old, version = before.deployments.get(row.id, row), version_at(row.address)
+        if row.has_lost_workers != old.has_lost_workers:
+            logger.info("version %s %s", version, "has lost its workers" if row.has_lost_workers else "has workers")
+        if row.use.share != old.use.share:
+            logger.info("version %s has a share of %d%%", version, row.use.share)
+    for name, now in after.services.items():
+        if before.services.get(name, now).deployment.id != now.deployment.id:
+            logger.info("new invocations of %s go to %s", name, now.deployment.address)

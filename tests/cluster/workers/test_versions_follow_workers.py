@@ -1,0 +1,142 @@
+"""On a real node, versions take over, are ramped, are removed and return without an operator."""
+
+import asyncio
+from collections import Counter
+from datetime import UTC, datetime
+
+import pytest
+
+from holdfast import Client, Context, Endpoint, ObjectContext, Service, VirtualObject
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import command, labelled, listed, soon, worker
+from tests.waiting import until
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s"
+    started = start_node(tmp_path_factory.mktemp("following"), *settings)
+    yield started
+    started.process.kill()
+    assert "Traceback" not in started.process.log.read_text()
+
+
+def versions(node):
+    return {each["version"]: each for each in node.json("workers", "list")["versions"]}
+
+
+async def reaches(node, version, state):
+    await soon(lambda: versions(node).get(version, {}).get("state") == state, f"{version} is {state or 'removed'}")
+
+
+async def who(node, service):
+    async with Client(node.address) as client, asyncio.timeout(60):
+        return await client.call_by_name(service, "who")
+
+
+async def test_a_call_for_a_dead_canary_goes_to_the_old_version_and_so_do_the_schedules(node):
+    async with worker(node, "canary-1", labelled("canary", "old", every="1h")):
+        async with worker(node, "canary-2", labelled("canary", "new", every="2h")):
+            await reaches(node, "canary-2", "in use")
+            assert await who(node, "canary") == "new"
+        assert await who(node, "canary") == "old"
+        await soon(lambda: "every 1h" in node.done("schedules", "describe", "canary/who"), "the old schedule is back")
+        await reaches(node, "canary-2", None)
+        async with worker(node, "canary-2", labelled("canary", "new", every="2h")):
+            await reaches(node, "canary-2", "in use")
+            assert await who(node, "canary") == "new"
+
+
+async def test_a_removed_version_returns_behind_the_newer_one_and_takes_over_when_that_stops(node):
+    async with worker(node, "revert-1", labelled("revert", "old")):
+        pass
+    async with worker(node, "revert-2", labelled("revert", "new")) as newer:
+        await reaches(node, "revert-1", None)
+        async with worker(node, "revert-1", labelled("revert", "old")):
+            await reaches(node, "revert-1", "standby")
+            assert await who(node, "revert") == "new"
+            await newer.stop()
+            assert await who(node, "revert") == "old"
+
+
+async def test_a_version_stays_while_an_invocation_needs_it(node):
+    async with (
+        worker(node, "need-1", labelled("need", "old"), labelled("needed", "old")),
+        Client(node.address) as client,
+    ):
+        delayed = await client.options(delay="1h").send_by_name("needed", "who")
+    async with worker(node, "need-2", labelled("need", "later")):
+        pass
+    async with worker(node, "need-3", labelled("need", "new")):
+        await reaches(node, "need-2", None)
+        assert versions(node)["need-1"]["state"] == "vacant"
+        await command(node, "invocations", "kill", delayed.id)
+        await reaches(node, "need-1", None)
+
+
+async def test_a_rollback_holds_without_workers_until_a_version_is_promoted(node):
+    async with worker(node, "hold-1", labelled("hold", "old")) as old, worker(node, "hold-2", labelled("hold", "new")):
+        await command(node, "workers", "rollback", "hold-1")
+        await old.stop()
+        await soon(lambda: versions(node)["hold-1"]["vacant_since_ms"], "hold-1 has lost its workers")
+        assert "in use (rollback)" in await command(node, "workers", "list")
+        waiting = asyncio.create_task(who(node, "hold"))
+        await soon(lambda: "hold-1 has no worker" in node.cli("status").out, "the call waits")
+        await command(node, "workers", "promote", "hold-2")
+        assert await waiting == "new"
+
+
+def keyed(label):
+    cart = VirtualObject("ramp")
+
+    @cart.handler
+    async def who(ctx: ObjectContext) -> str:
+        return label
+
+    return cart
+
+
+async def test_a_ramp_is_set_by_workers_and_by_an_operator_whose_choice_wins(node, monkeypatch):
+    async def answers():
+        async with Client(node.address) as client:
+            return await asyncio.gather(*(client.call_by_name("ramp", "who", key=str(key)) for key in range(100)))
+
+    async with worker(node, "ramp-1", keyed("old")), worker(node, "ramp-2", keyed("new"), ramp=10):
+        await reaches(node, "ramp-2", "ramp")
+        first = await answers()
+        assert 3 <= Counter(first)["new"] <= 20
+        assert await answers() == first
+        assert "worker://ramp-2" not in await command(node, "deployments", "list", "--drained")
+        monkeypatch.setenv("HOLDFAST_RAMP", " 50% ")
+        async with worker(node, "ramp-2", keyed("new"), ramp=5):
+            assert 35 <= Counter(await answers())["new"] <= 65
+        monkeypatch.delenv("HOLDFAST_RAMP")
+        await command(node, "workers", "ramp", "ramp-2", "10%")
+        async with worker(node, "ramp-2", keyed("new")):
+            assert await answers() == first
+        query = "select version, state, share from versions where version like 'ramp-%' order by 1"
+        assert (await command(node, "sql", query)).split()[-7:] == ["ramp-1", "in", "use", "90", "ramp-2", "ramp", "10"]
+        await command(node, "workers", "promote", "ramp-2")
+        assert set(await answers()) == {"new"}
+
+
+async def test_replicas_that_compute_the_time_at_their_start_are_one_version_and_other_differences_are_named(
+    node, caplog
+):
+    def replica(**options):
+        service, now = Service("replica", **options), datetime.now(UTC)
+
+        @service.handler
+        async def tick(ctx: Context, since: datetime) -> None: ...
+
+        service.schedule(tick, every="1h", start=now, input=now)
+        return Endpoint([service], connect=node.address)
+
+    first = replica()
+    async with first.running():
+        await soon(lambda: listed(node, first.version), "the first replica")
+        async with replica().running():
+            await soon(lambda: len(listed(node, first.version)) == 2, "both replicas")
+        assert "same source files" not in caplog.text
+        async with replica(limit=3).running():
+            await until(lambda: f"version {first.version} has the same source files, but replica has" in caplog.text)

@@ -1,0 +1,185 @@
+"""Which version gets new invocations, when versions lose their workers, and when they are removed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.presence import Presence
+from holdfast_partition_processor.catalog.registration import number_revisions_of_return
+from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_version
+from holdfast_partition_processor.machine.deployments import schedules_of
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.release import required_format
+from holdfast_proto.framing import PROTOCOL_VERSION
+
+EXCLUSIVE, ROLLBACK = c.HandlerType.EXCLUSIVE, c.OperatorChoice.ROLLBACK
+
+
+def service(name="shop", handlers=("buy",), every_ms=0, start_ms=0):
+    rule = c.PayloadRule()
+    tick = c.ScheduleSpec(f"{name}/tick", target(service=name), b"", every_ms=every_ms, start_ms=start_ms)
+    defined = tuple(c.Handler(each, EXCLUSIVE, rule, rule, c.HandlerOptions()) for each in handlers)
+    return c.Service(name, c.ServiceType.VIRTUAL_OBJECT, defined, schedules=(tick,) if every_ms else ())
+
+
+def target(key="a", handler="buy", service="shop"):
+    return c.Target(service, handler, key, EXCLUSIVE)
+
+
+def version(number, *services, address="", **use):
+    services = services or (service(),)
+    address, revisions = address or f"worker://{number}", (number,) * len(services)
+    return c.Deployment(str(number), address, number, "sdk", 6, 6, services, revisions, use=c.VersionUse(**use))
+
+
+def routed(*rows, **names):
+    return Catalog.of(rows).route(target(**names), b"id").deployment.id
+
+
+@pytest.mark.parametrize(
+    ("rows", "in_use"),
+    [
+        ([version(1), version(2)], "2"),
+        ([version(1), version(2), version(3, vacant_since_ms=5)], "2"),
+        ([version(1, vacant_since_ms=9), version(2, vacant_since_ms=5)], "1"),
+        ([version(1, vacant_since_ms=5), version(2, vacant_since_ms=5)], "2"),
+        ([version(1, vacant_since_ms=5, choice=ROLLBACK), version(2)], "1"),
+        ([version(1), version(2, share=0)], "1"),
+        ([version(1, vacant_since_ms=5), version(2, share=0)], "2"),
+        ([version(1, address="host:1"), version(2, vacant_since_ms=5)], "2"),
+        ([version(1, address="host:1"), version(2, share=0)], "1"),
+        ([version(1), version(2, address="host:2")], "2"),
+    ],
+)
+def test_the_version_in_use(rows, in_use):
+    assert routed(*rows) == routed(*reversed(rows)) == in_use
+
+
+def test_a_ramp_gets_its_share_by_key_and_keeps_its_keys_when_it_grows():
+    def keys(share, handler):
+        both = service(handlers=("buy", "view"))
+        catalog = Catalog.of([version(1, both), version(2, both, share=share)])
+        found = {key: catalog.route(target(str(key), handler), handler.encode()) for key in range(2_000)}
+        return {key for key, each in found.items() if each.deployment.id == "2"}
+
+    assert 150 < len(keys(10, "buy")) < 250
+    assert keys(10, "buy") == keys(10, "view") < keys(50, "buy")
+
+
+def test_calls_without_a_key_are_shared_by_their_ids():
+    catalog, unkeyed = Catalog.of([version(1), version(2, share=25)]), target(None)
+    counts = Counter(catalog.route(unkeyed, number.to_bytes(16)).deployment.id for number in range(2_000))
+    assert 400 < counts["2"] < 600
+
+
+def test_a_handler_that_only_one_version_has_runs_there():
+    old, new = service(handlers=("buy", "dropped")), service(handlers=("buy", "added"))
+    for key in "abcdefgh":
+        assert routed(version(1, old), version(2, new, share=1), key=key, handler="added") == "2"
+        assert routed(version(1, old), version(2, new, share=99), key=key, handler="dropped") == "1"
+    assert routed(version(1, old), version(2, new, vacant_since_ms=5), handler="added") == "2"
+
+
+def test_schedules_follow_the_version_in_use_and_end_with_a_service_that_was_rolled_back():
+    def intervals(old, **use):
+        new = version(2, service(every_ms=2), service("mail", every_ms=3), **use)
+        return {name: spec.every_ms for name, (_, spec) in schedules_of([old, new]).items()}
+
+    old = version(1, service(every_ms=1))
+    assert intervals(old) == {"shop/tick": 2, "mail/tick": 3}
+    assert intervals(old, share=50) == {"shop/tick": 1, "mail/tick": 3}
+    assert intervals(old, vacant_since_ms=5) == {"shop/tick": 1}
+    other_app = version(1, service(every_ms=1), service("other"))
+    assert intervals(other_app, vacant_since_ms=5) == {"shop/tick": 1, "mail/tick": 3}
+
+
+def test_a_version_that_returns_takes_its_former_place():
+    registered = [replace(version(1), revisions=(1,)), replace(version(5), revisions=(2,))]
+    returned = number_revisions_of_return(replace(version(3), id="9"), registered)
+    assert routed(*registered, returned) == "5"
+    assert routed(registered[0], returned) == "9"
+
+
+@pytest.mark.parametrize(("start_ms", "stored_ms"), [(86_399_000, 1_000), (90_000_000, 90_000_000), (5_000, 5_000)])
+def test_a_release_does_not_restart_the_interval_of_a_schedule_that_starts_now(start_ms, stored_ms):
+    catalog = Catalog.of([version(1, service(every_ms=172_800_000, start_ms=1_000))])
+    manifest = SimpleNamespace(
+        services=(service(every_ms=172_800_000, start_ms=start_ms),),
+        sdk="",
+        http=None,
+        min_protocol_version=PROTOCOL_VERSION,
+        max_protocol_version=PROTOCOL_VERSION,
+    )
+    planned = plan_version(catalog, WorkerOffer("2", manifest), "2", 86_400_000)
+    assert planned.deployment.services[0].schedules[0].start_ms == stored_ms
+
+
+def test_a_ramp_or_a_return_is_not_sent_to_nodes_of_an_earlier_release():
+    assert required_format(c.RegisterDeployment(version(1))) == 3
+    assert required_format(c.RegisterDeployment(version(1, share=10))) == 4
+    assert required_format(c.RegisterDeployment(version(1), is_return=True)) == 4
+
+
+class Fleet:
+    """Polls once a second, as the leader does, and stores the changes."""
+
+    def __init__(self, *rows):
+        self.rows = {row.id: row for row in rows}
+        self._presence, self._now_ms = Presence(grace_ms=8_000, remove_after_ms=300_000), 1_000
+
+    def run(self, seconds, *served):
+        """Return the versions that were in use during these seconds, in order."""
+        in_use = []
+        for _ in range(seconds):
+            self._now_ms += 1_000
+            self._presence.observe(self.rows.values(), served, self._now_ms)
+            for id, use in self._presence.changes(self.rows, self._now_ms).items():
+                self.rows[id] = replace(self.rows[id], use=use)
+            in_use.append(Catalog.of(self.rows.values()).services["shop"].deployment.id)
+        return list(dict.fromkeys(in_use))
+
+    def removable(self):
+        return [row.id for row in self._presence.removable(self.rows, self._now_ms)]
+
+
+def test_a_straggler_takes_over_only_after_the_grace_and_gives_way_at_once():
+    fleet = Fleet(version(1), version(2))
+    assert fleet.run(8, "1") + fleet.run(1, "1", "2") + fleet.run(8, "1") == ["2", "2", "2"]
+    assert fleet.run(1, "1") == ["1"]
+    assert fleet.run(1, "1", "2") == ["2"]
+
+
+def test_an_outage_of_all_workers_changes_nothing_although_the_straggler_leaves_last_and_returns_first():
+    fleet = Fleet(version(1), version(2))
+    assert fleet.run(2, "1") + fleet.run(600) == ["2", "2"]
+    assert fleet.removable() == ["1"]
+    assert fleet.run(2, "1") + fleet.run(5, "1", "2") == ["2", "2"]
+
+
+def test_a_rollback_after_an_outage_takes_over():
+    fleet = Fleet(version(1), version(2))
+    fleet.run(60)
+    assert fleet.run(4, "1") == ["2", "1"]
+
+
+def test_only_a_replaced_version_is_removable_and_only_after_its_time():
+    fleet = Fleet(version(1), version(2), version(3, service("idle")), version(4))
+    fleet.run(300, "2")
+    assert fleet.removable() == []
+    fleet.run(1, "2")
+    assert fleet.removable() == ["1", "4"]
+
+
+@pytest.mark.parametrize(("choice", "share"), [(c.OperatorChoice.NONE, 100), (c.OperatorChoice.SHARE, 10)])
+def test_a_ramp_ends_a_minute_after_the_old_version_is_gone_unless_an_operator_has_set_it(choice, share):
+    fleet = Fleet(version(1), version(2, share=10, choice=choice))
+    fleet.run(600, "1", "2")
+    assert fleet.run(60, "2") == ["1", "2"]
+    assert fleet.rows["2"].use.share == 10
+    fleet.run(10, "2")
+    assert fleet.rows["2"].use.share == share

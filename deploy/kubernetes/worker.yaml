@@ -1,21 +1,21 @@
-# The workers of version 1 of an app, `orders`. They connect to the nodes of holdfast.yaml and open no port.
+# The workers of an app, `orders`. They connect to the nodes of holdfast.yaml and open no port.
 #   holdfast token orders --role worker --service orders --file tokens.toml > worker.token   (then update holdfast-tokens)
 #   kubectl create secret generic orders-token --from-file=worker.token
-# To deploy the next version beside it: sed 's/orders-v1/orders-v2/; s/orders:1/orders:2/' worker.yaml | kubectl apply -f -
-# When `holdfast deployments list --drained` shows the old one: kubectl delete deployment,hpa orders-v1
+# To deploy: kubectl set image deployment/orders orders=orders:2
+# To roll back: kubectl rollout undo deployment/orders
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: orders-v1
-  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+  name: orders
+  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
 spec: # without `replicas`, which the autoscaler sets
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app.kubernetes.io/version: orders-v1}
+    matchLabels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+      labels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -31,7 +31,6 @@ spec: # without `replicas`, which the autoscaler sets
           image: orders:1
           env:
             - {name: HOLDFAST_CONNECT, value: "holdfast:8081"}
-            - {name: HOLDFAST_VERSION, value: orders-v1}
             - {name: HOLDFAST_CA, value: /holdfast/ca.crt}
             - {name: HOLDFAST_TOKEN_FILE, value: /token/worker.token}
             - {name: HOLDFAST_PROCESSES, value: "2"}
@@ -75,10 +74,10 @@ spec: # without `replicas`, which the autoscaler sets
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
-  name: orders-v1
-  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/version: orders-v1}
+  name: orders
+  labels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
 spec:
-  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: orders-v1}
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: orders}
   minReplicas: 2
   maxReplicas: 20
   metrics:
@@ -86,7 +85,7 @@ spec:
       external:
         metric:
           name: holdfast_queue_length
-          selector: {matchLabels: {version: orders-v1}}
+          selector: {matchLabels: {service: orders}}
         target: {type: AverageValue, averageValue: "50"} # queued invocations for each pod
   behavior:
     scaleDown: # An empty queue does not mean that the workers are idle, so remove them slowly.

@@ -165,7 +165,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         job_parts = JobParts(node, self._new_id)
         super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            COUNT_INVOCATIONS: partial(answer_count, node.processors, node.invokers),
+            COUNT_INVOCATIONS: partial(answer_count, node),
             STATUS_OF_NODE: self._serve_status,
             TROUBLES_OF_NODE: self._serve_troubles,
             **node.backup_admin.between_nodes,

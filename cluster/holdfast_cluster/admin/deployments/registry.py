@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import Protocol
 
@@ -53,8 +53,6 @@ from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UN
 from holdfast_partition_processor.endpoints.http.discovery import discover_http
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
 from holdfast_partition_processor.endpoints.http.uri import is_http, normal_http_address
-from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
@@ -362,7 +360,7 @@ class DeploymentAdmin:
         """Count the unfinished invocations of each deployment."""
         host, ids = self._host, [item.id for item in deployments]
         if host.router.alone:
-            return await _count_local(host.processors, host.invokers, ids)
+            return await _count_local(host, host.processors, ids)
         return await count_everywhere(host.router, ids)
 
     async def _change(self, command_of: Callable[[int], Command]) -> Reply:
@@ -512,15 +510,12 @@ COUNT_INVOCATIONS = "CountInvocations"
 """The internal method that counts one partition's unfinished invocations by deployment."""
 
 
-async def _count_local(
-    partitions: Mapping[int, PartitionProcessor], invokers: Mapping[int, Invoker], deployments: Sequence[str]
-) -> list[int]:
+async def _count_local(node: AdminNode, partitions: Collection[int], deployments: Sequence[str]) -> list[int]:
     """Count the unfinished invocations of each deployment in the given partitions."""
-    leading = [invoker for number, invoker in invokers.items() if number in partitions]
+    leading = [invoker for number, invoker in node.invokers.items() if number in partitions]
     started = [set[bytes]().union(*(invoker.invocations_at(each) for invoker in leading)) for each in deployments]
-    storages = [partition.storage for partition in partitions.values()]
-    awaited = partial(_awaited_version, leading[0].catalog()) if leading else lambda _: ""
-    others = await count_pinned(storages, set[bytes]().union(*started), awaited)
+    storages = [node.processors[number].storage for number in partitions]
+    others = await count_pinned(storages, set[bytes]().union(*started), partial(_awaited_version, node.catalog))
     return [len(ids) + others[each] for each, ids in zip(deployments, started, strict=True)]
 
 
@@ -544,9 +539,7 @@ async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[i
     return [sum(by_partition) for by_partition in zip(*counts, strict=True)]
 
 
-async def answer_count(
-    partitions: Mapping[int, PartitionProcessor], invokers: Mapping[int, Invoker], request: bytes
-) -> bytes:
+async def answer_count(node: AdminNode, request: bytes) -> bytes:
     """Serve the request that `count_everywhere` sends to a partition's leader."""
     partition, deployments = msgspec.json.decode(request, type=tuple[int, list[str]])
-    return msgspec.json.encode(await _count_local({partition: partitions[partition]}, invokers, deployments))
+    return msgspec.json.encode(await _count_local(node, [partition], deployments))

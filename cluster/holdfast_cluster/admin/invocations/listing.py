@@ -133,7 +133,7 @@ def matches(conditions: Sequence[Condition], row: Invocation, invoker: Invoker |
 
 
 async def count_pinned(
-    storages: Sequence[Storage], excluded: Set[bytes], awaited: Callable[[Invocation], str] = lambda _: ""
+    storages: Sequence[Storage], excluded: Set[bytes], awaited: Callable[[Invocation], str]
 ) -> Counter[str]:
     """Count the unfinished invocations that are pinned to each deployment, except the ``excluded`` ids.
 

@@ -96,6 +96,14 @@ groups:
           summary: "The app at {{ $labels.address }} does not respond; its invocations wait"
           runbook: docs/runbook.md#an-app-does-not-answer
 
+      - alert: HoldfastInvocationsStranded
+        expr: sum by (service) (holdfast_invocations_stranded) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} invocations of {{ $labels.service }} have no worker, and don't fit the version in use"
+          runbook: docs/runbook.md#invocations-are-stranded
+
       - alert: HoldfastInvocationsPaused
         expr: sum by (service, handler) (holdfast_invocations_stalled{state="paused"}) > 0
         for: 1m

@@ -17,6 +17,7 @@ from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, describe_trou
 from holdfast_cluster.routing.admission import Admission
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
+from holdfast_partition_processor.leader.mover import Mover, Origin
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_watch import Condition
 from holdfast_partition_processor.leader.stalled import HandlerStalls, StalledInvocations
@@ -62,6 +63,8 @@ class MonitoredNode(Protocol):
     @property
     def stalled(self) -> Mapping[int, StalledInvocations]: ...
     @property
+    def movers(self) -> Mapping[int, Mover]: ...
+    @property
     def endpoints(self) -> EndpointWatch: ...
 
 
@@ -87,6 +90,7 @@ class Attention:
         found = [*self._unreachable(), *self._handler_troubles(), *self._source_troubles(), *self._schedule_troubles()]
         found += self._paused_partitions()
         found += self._overloaded()
+        found += self._stranded()
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -119,6 +123,22 @@ class Attention:
                     reason=health.failure,
                     is_latest=any(each.deployment.id == deployment.id for each in self._node.catalog.services.values()),
                 )
+
+    def _stranded(self) -> Iterable[pb.Trouble]:
+        """Return a trouble for each version and handler, with the reason of the invocation that was found first."""
+        found: dict[Origin, pb.Trouble] = {}
+        for mover in self._node.movers.values():
+            for origin, stays in mover.stranded.items():
+                if (deployment := self._node.catalog.deployments.get(origin.deployment_id)) is None:
+                    continue
+                invocation_id, stay = next(iter(stays.items()))
+                trouble = found.setdefault(origin, pb.Trouble(kind=pb.Trouble.STRANDED, address=deployment.address))
+                if not trouble.invocations or stay.since_ms < trouble.since_ms:
+                    trouble.deployment_id, trouble.service, trouble.handler = origin
+                    trouble.since_ms, trouble.reason = stay.since_ms, stay.reason
+                    trouble.invocation_id = encode_invocation_id(invocation_id)
+                trouble.invocations += len(stays)
+        return found.values()
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:
         led = ((number, each.paused_since_ms) for number, each in self._node.processors.items() if each.is_leading)

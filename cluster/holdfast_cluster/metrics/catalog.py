@@ -122,6 +122,14 @@ INVOCATIONS_STALLED = _add(
     "invocations_stalled", G, "Stalled invocations, on partitions that this node leads: paused, backing_off, "
     "failing (5 or more times in a row) or cut_off (their endpoint can't be reached).", "service", "handler", "state",
 )  # fmt: skip
+INVOCATIONS_STRANDED = _add(
+    "invocations_stranded", G, "Invocations whose version has lost its workers, and which the version in use can't "
+    "continue, on partitions that this node leads.", "service",
+)  # fmt: skip
+INVOCATIONS_MOVED = _add(
+    "invocations_moved_total", C, "Invocations that moved from a version without workers to the version in use.",
+    "partition",
+)  # fmt: skip
 LIMITS_WAITING = _add(
     "limits_waiting", G, "Invocations waiting for a limit's permit, on partitions that this node leads; limits "
     "that belong to no service are 'other'.", "service",

@@ -15,6 +15,8 @@ from holdfast_proto.text import one_line
 from holdfast_proto.workers import version_at
 
 REASON_CHARACTERS_MAX = 200
+DIFFERENCE_CHARACTERS_MAX = 500
+"""The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
 BY_OPERATOR = "an operator paused it"
 _SCHEDULE_CONDITIONS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
@@ -39,6 +41,12 @@ def describe_trouble(trouble: pb.Trouble) -> str:
         case pb.Trouble.PAUSED:
             what = f"{trouble.invocation_id} of {name} is" if count == 1 else f"{count:,} invocations of {name} are"
             return f"{what} paused{_since(trouble)}: {_reason(trouble)}"
+        case pb.Trouble.STRANDED:
+            what = f"{trouble.invocation_id} of {name} is" if count == 1 else f"{count:,} invocations of {name} are"
+            where = f"version {version_at(trouble.address)}, which has no worker"
+            first = "" if count == 1 else f" {trouble.invocation_id}"
+            reason = _reason(trouble, DIFFERENCE_CHARACTERS_MAX)
+            return f"{what} stranded{_since(trouble)} on {where};{first or ' it'} can't continue {reason}"
         case pb.Trouble.CLUSTER_PAUSED:
             where = f"partition{'s' * (len(trouble.partitions) > 1)} {', '.join(map(str, trouble.partitions))}"
             return f"the cluster is paused{_since(trouble)}: no handler starts and no timer fires in {where}"
@@ -77,6 +85,11 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.UNREACHABLE:
             move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
             return f"start the app again there, or run `{move}`; waiting invocations then continue"
+        case pb.Trouble.STRANDED:
+            return (
+                "deploy a release that fits, which takes them by itself (`ctx.patched` keeps the old path), or start a "
+                f"worker of version {version_at(trouble.address)}; `holdfast invocations check APP` tests a release"
+            )
         case pb.Trouble.PAUSED if trouble.reason == BY_OPERATOR:
             return f"continue with `holdfast invocations resume {which}`; add --on latest to use the latest deployment"
         case pb.Trouble.PAUSED:
@@ -115,6 +128,9 @@ def resolved_message(trouble: pb.Trouble) -> str:
             return f"endpoint {trouble.address} answers again{_after(trouble)}"
         case pb.Trouble.PAUSED:
             return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
+        case pb.Trouble.STRANDED:
+            where = f"on version {version_at(trouble.address)}"
+            return f"no invocation of {trouble.service}/{trouble.handler} is stranded {where} any more"
         case pb.Trouble.CLUSTER_PAUSED:
             return "no partition that this node leads is paused any more"
         case pb.Trouble.OVERLOADED:
@@ -153,7 +169,7 @@ def _length(trouble: pb.Trouble) -> str:
     return format_duration(1_000 * (seconds if seconds < 600 else seconds // 60 * 60)) if seconds > 0 else ""
 
 
-def _reason(trouble: pb.Trouble) -> str:
+def _reason(trouble: pb.Trouble, characters_max: int = REASON_CHARACTERS_MAX) -> str:
     """Return the reason as one printable line of limited length, because it contains arbitrary text from apps."""
     text = " ".join("".join(each if each.isprintable() else " " for each in trouble.reason).split())
-    return text if len(text) <= REASON_CHARACTERS_MAX else text[: REASON_CHARACTERS_MAX - 1] + "…"
+    return text if len(text) <= characters_max else text[: characters_max - 1] + "…"

@@ -36,6 +36,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model import tables as t
@@ -76,6 +77,7 @@ class MeteredNode(MeteredLogServer, Protocol):
     router: Router
     sessions: EndpointSessions
     stalled: dict[int, StalledInvocations]
+    movers: dict[int, Mover]
     traces: Exporter | None
 
     @property
@@ -247,6 +249,13 @@ def _handlers(node: MeteredNode) -> Iterator[Reading]:
         yield Reading(m.HANDLER_ATTEMPTS, count, labelled)
     for labelled, count in stalled.items():
         yield Reading(m.INVOCATIONS_STALLED, count, labelled)
+    stranded = Counter({service: 0 for service, _ in labels.values()})
+    for mover in node.movers.values():
+        for origin, stays in mover.stranded.items():
+            is_labelled = origin.service in stranded or len(stranded) < HANDLERS_MAX
+            stranded[origin.service if is_labelled else "other"] += len(stays)
+    for service, count in stranded.items():
+        yield Reading(m.INVOCATIONS_STRANDED, count, (service,))
 
 
 def _schedules(node: MeteredNode) -> Iterator[Reading]:
@@ -288,6 +297,7 @@ def _partition(processor: PartitionProcessor) -> Iterator[Reading]:
         (m.COMMANDS_ACCEPTED, counts.accepted),
         (m.COMMANDS_APPENDED, counts.appended),
         (m.COMMANDS_APPLIED, counts.applied),
+        (m.INVOCATIONS_MOVED, counts.moved),
     )
     for metric, value in values:
         yield Reading(metric, value, label)

@@ -92,6 +92,8 @@ from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
+from holdfast_partition_processor.leader.mover import Mover
+from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
@@ -246,6 +248,9 @@ class Node:
         self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
         self.stalled: dict[int, StalledInvocations] = {}
         """The stalled invocations of each partition that this node leads or has led."""
+        self.movers: dict[int, Mover] = {}
+        """Likewise. They know the stranded invocations."""
+        self._pace_of_moves = Pace()
         self.attempts = AttemptCounts()
         self.history = History()
         self._fabric: Fabric | None = None
@@ -516,6 +521,7 @@ class Node:
             invoker=partial(self._invoker, processor),
             courier=self.router.deliver,
             stalled=self._stalled,
+            mover=partial(self._mover, processor),
             timers_in_memory=self.config.tables.timers_in_memory,
             catalog=lambda: self.catalog,
             when_catalog_loaded=self.deployments.when_loaded,
@@ -526,6 +532,11 @@ class Node:
         reconnects = RetryOnReconnect(processor, lambda: self.catalog, self.endpoints)
         self.stalled[processor.partition] = stalled = StalledInvocations(processor.storage, reconnects)
         return stalled
+
+    def _mover(self, processor: PartitionProcessor, host: LeaderHost) -> Mover:
+        mover = Mover(processor, host, self.sessions, lambda: self.catalog, self._pace_of_moves)
+        self.movers[processor.partition] = mover
+        return mover
 
     def _invoker(self, processor: PartitionProcessor, host: LeaderHost) -> Invoker:
         config, partition = self.config.invoker, processor.partition

@@ -19,12 +19,12 @@ from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, 
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.invoker.attempt_opening import handler_of
+from holdfast_partition_processor.leader.mover import has_same_shape, is_pinned
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import ResumeInvocation, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 RETRIED_AT_ONCE = 256
 PAUSE_SECONDS = 0.01
@@ -105,11 +105,10 @@ class RetryOnReconnect:
 
     def _successor(self, pinned: ResolvedHandler) -> str | None:
         """Return the id of the latest deployment, if it is another one that can replay the handler's journals."""
-        shape = dict(pinned.service.metadata).get(JOURNAL_SHAPE_METADATA)
-        latest = self._catalog().found(pinned.service.name, pinned.handler.name) if shape else None
-        if latest is None or latest.deployment.id == pinned.deployment.id:
+        latest = self._catalog().found(pinned.service.name, pinned.handler.name)
+        if latest is None or latest.deployment.id == pinned.deployment.id or not has_same_shape(pinned, latest):
             return None
-        return latest.deployment.id if (JOURNAL_SHAPE_METADATA, shape) in latest.service.metadata else None
+        return None if is_pinned(pinned) or is_pinned(latest) else latest.deployment.id
 
     def _move(self, row: Invocation, deployment_id: str) -> None:
         """Resume the invocation on another deployment, unless it has left its back-off."""

@@ -41,6 +41,7 @@ class PartitionCounts:
         "commit_latency",
         "failed",
         "limit_waits",
+        "moved",
         "on_ended",
         "schedule_runs",
         "succeeded",
@@ -52,6 +53,7 @@ class PartitionCounts:
         self.applied = 0  # Commands applied to the tables, including those of other leaders.
         self.succeeded = 0  # Invocations that succeeded while this node was the leader.
         self.failed = 0
+        self.moved = 0  # Invocations that this node has moved from a version without workers, as the leader.
         self.commit_latency = LatencyCounts()  # The time from appending a batch to applying it.
         self.on_ended: Callable[[str, str, int, bool, int], None] | None = None
         """Called for ended invocations with their service, handler, duration in ms, failure flag and count."""

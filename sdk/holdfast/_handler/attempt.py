@@ -397,6 +397,11 @@ class Attempt:
     def running_steps(self) -> list[Step]:
         return [] if self._steps is None else [step for step in self._steps.executing if step.has_begun]
 
+    @property
+    def unfinished_steps(self) -> list[Step]:
+        """The steps that run or are about to."""
+        return [] if self._steps is None else list(self._steps.executing)
+
     def supersede(self, session: object) -> None:
         if session is self._environment:
             return  # Within one session, the node ends an attempt itself.

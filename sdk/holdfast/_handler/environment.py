@@ -62,5 +62,9 @@ class AttemptEnvironment:
     def for_node(self, suspends_eagerly: bool = False) -> AttemptEnvironment:
         """Return a copy for the attempts of one node, with its own `clock` but the same time slices."""
         environment = replace(self, suspends_eagerly=suspends_eagerly or self.suspends_eagerly)
-        object.__setattr__(environment, "slices", self.slices)
+        environment.share_slices(self)
         return environment
+
+    def share_slices(self, other: AttemptEnvironment) -> None:
+        """Take the time for replays from the budget of ``other``, which has the same loop."""
+        object.__setattr__(self, "slices", other.slices)

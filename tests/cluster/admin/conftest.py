@@ -180,6 +180,7 @@ class MemoryNode:
         self.maintenance = ReplicaMaintenance(self)
         self.backup_admin = BackupAdmin(self, None, 0, lambda: None)
         self.stalled: dict[int, StalledInvocations] = {}
+        self.movers = {}
         self.attempts = AttemptCounts()
         self.admission = Admission(lambda partition, command: 0, AdmissionOptions())
         self.attention = Attention(self)

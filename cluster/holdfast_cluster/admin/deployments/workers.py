@@ -124,10 +124,11 @@ async def with_stranded_invocations(
     except (AdminError, TimeoutError):
         return found  # A status must be available without leaders, whose absence it reports as a finding.
     for deployment, count in zip(vacant, counts, strict=True):
-        known = next((each for each in found if each.deployment_id == deployment.id), None)
+        own = [each for each in found if each.deployment_id == deployment.id]
+        known = next((each for each in own if each.kind == pb.Trouble.UNREACHABLE), None)
         if known is not None:
             known.invocations = max(known.invocations, count)
-        elif count:
+        elif count > sum(each.invocations for each in own):  # Those that are stranded have their own report.
             found.append(
                 pb.Trouble(
                     kind=pb.Trouble.UNREACHABLE,

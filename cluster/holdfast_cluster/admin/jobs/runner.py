@@ -15,9 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from holdfast_cluster.admin.jobs.parts import ROWS_MAX, Freeze, JobParts, Run, S
 from holdfast_cluster.admin.jobs.store import JobStore
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_partition_processor.leader.frozen import FREEZE_SECONDS
+from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.job import (
     FAILURES_MAX,
@@ -49,34 +50,12 @@ ITEMS_PER_STEP = 32
 """Invocations that one step changes. They are applied in one loop iteration, which every call has to wait for."""
 COPIED_ENTRIES_PER_STEP = 1_000
 """Journal entries that the restarts of one step copy."""
-STEP_WAIT_SECONDS = 0.2
-"""How long a step keeps other steps waiting, so that a partition without a leader does not block the others."""
 RETRY_SECONDS = 1.0
 REPORT_SECONDS = 0.5
 """Interval at which the job's row gets new counts, and at which a waiting runner notices a cancellation."""
 SELECTION_DELAY_MS_MAX = 120_000
 """How long a selection may be held up. After that, the statuses are no longer those that the operator meant."""
 PAUSED = "the cluster was paused after this job was created; the job continues with `holdfast cluster resume`"
-
-
-class Pace:
-    """Runs the steps of all jobs one at a time, and rests after each for as long as it took, to leave time to calls."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    async def run(self, step: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        loop = asyncio.get_running_loop()
-        task: asyncio.Task[T] | None = None
-        try:
-            async with self._lock:
-                started, task = loop.time(), loop.create_task(step())
-                await asyncio.wait([task], timeout=STEP_WAIT_SECONDS)
-                await asyncio.sleep(min(loop.time() - started, STEP_WAIT_SECONDS))
-            return await task
-        finally:
-            if task is not None and not task.cancel() and not task.cancelled():
-                task.exception()  # After a cancellation during the rest, the step's error is of no interest.
 
 
 class _Cancelled(Exception):

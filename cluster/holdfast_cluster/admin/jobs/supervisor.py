@@ -9,9 +9,10 @@ from functools import partial
 from typing import Any
 
 from holdfast_cluster.admin.jobs.parts import JobParts, Submit
-from holdfast_cluster.admin.jobs.runner import RETRY_SECONDS, JobRunner, Pace
+from holdfast_cluster.admin.jobs.runner import RETRY_SECONDS, JobRunner
 from holdfast_cluster.admin.jobs.store import JobStore
 from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader
+from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.job import DeleteJob, Job
 
 logger = logging.getLogger(__name__)

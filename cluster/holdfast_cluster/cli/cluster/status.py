@@ -29,8 +29,8 @@ def status(address: str, as_json: bool) -> None:
     be applied again after a restart. Below that are the queues of work that waits for capacity, and what needs
     attention in the whole cluster: silent nodes, partitions without a leader, invocations that are paused or keep
     failing, endpoints that don't respond, failing schedules, and sources
-    that make no progress. Exit code 4 when the node does not respond, and otherwise 0 whatever it shows; in a script,
-    use `holdfast cluster status`.
+    that make no progress. Exit code 4 when the node does not respond, 1 while invocations are stranded on a
+    version without workers, and otherwise 0 whatever it shows; for other problems, use `holdfast cluster status`.
 
     With a token that is limited to services, it shows only what needs attention in those.
 
@@ -40,7 +40,6 @@ def status(address: str, as_json: bool) -> None:
     """
     import grpc
 
-    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
@@ -54,7 +53,15 @@ def status(address: str, as_json: bool) -> None:
             return
     if as_json:
         print_json(document_of(response))
-        return
+    else:
+        _print_status(response)
+    _fail_if_stranded(response.troubles)
+
+
+def _print_status(response: admin_pb2.StatusResponse) -> None:
+    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
+    from holdfast_proto import admin_pb2
+
     troubles = [each for each in response.troubles if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
     for trouble in response.troubles:
         if trouble.kind == admin_pb2.Trouble.CLUSTER_PAUSED:
@@ -89,11 +96,21 @@ def _show_own_troubles(node: Connection, as_json: bool) -> None:
     response = node.rpc(node.admin.ListTroubles, admin_pb2.ListTroublesRequest())
     if as_json:
         print_json(document_of(response))
-        return
-    click.echo(f"{'needs' if response.troubles else 'nothing needs'} attention in the services of this token")
-    _print_troubles(response.troubles)
-    if response.silent:
-        click.echo(printable(f"no response from {', '.join(response.silent)}, which may know of more problems"))
+    else:
+        click.echo(f"{'needs' if response.troubles else 'nothing needs'} attention in the services of this token")
+        _print_troubles(response.troubles)
+        if response.silent:
+            click.echo(printable(f"no response from {', '.join(response.silent)}, which may know of more problems"))
+    _fail_if_stranded(response.troubles)
+
+
+def _fail_if_stranded(troubles: Sequence[admin_pb2.Trouble]) -> None:
+    from holdfast_proto import admin_pb2
+
+    if count := sum(each.invocations for each in troubles if each.kind == admin_pb2.Trouble.STRANDED):
+        what = "1 invocation is" if count == 1 else f"{count:,} invocations are"
+        next_step = "deploy a release that fits their journals, or start a worker of their version"
+        raise CommandFailed(f"{what} stranded on a version without workers", next_step=next_step)
 
 
 def _print_troubles(troubles: Sequence[admin_pb2.Trouble]) -> None:

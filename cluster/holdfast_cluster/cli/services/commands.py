@@ -191,6 +191,8 @@ def _state(item: admin_pb2.Service, is_down: bool) -> str:
     for trouble in item.troubles:
         if trouble.kind == admin_pb2.Trouble.PAUSED:
             parts.append(f"{trouble.handler}: {trouble.invocations:,} paused")
+        elif trouble.kind == admin_pb2.Trouble.STRANDED:
+            parts.append(f"{trouble.handler}: {trouble.invocations:,} stranded")
         elif trouble.kind == admin_pb2.Trouble.OVERLOADED:
             parts.append("overloaded")
         elif trouble.kind == admin_pb2.Trouble.FAILING:

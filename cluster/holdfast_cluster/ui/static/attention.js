@@ -42,7 +42,7 @@ const reasonOf = text => text && h("code", { title: text }, text);
 export function problems({ troubles, cluster, stoppedLimits, backup, vacant }, load) {
 	const isPause = one => one.kind === "cluster_paused";
 	const findings = (cluster?.findings ?? []).filter(({ severity, message }) => severity !== "note" && !message.startsWith("the backup is failing")); // It has its own item.
-	const unreported = (vacant ?? []).filter(({ deployment }) => !troubles.some(one => one.kind === "unreachable" && one.deployment_id === deployment.id));
+	const unreported = (vacant ?? []).filter(({ deployment }) => !troubles.some(one => one.deployment_id === deployment.id));
 	return [
 		...troubles.filter(isPause).map(clusterPause),
 		...findings.map(({ message }) => item(message, ALARM, message, null, button("cluster", "Cluster"))),
@@ -87,7 +87,16 @@ function trouble(one, load) {
 		const waiting = one.invocations > 0 && `${count(one.invocations, "invocation waits", "invocations wait")} for it. `;
 		return item(one.address, ALARM, [h("b", one.address), " is not responding", lasts], [waiting, why], button("deployments", "Deployments"));
 	}
+	if (one.kind === "stranded") return stranded(one, lasts);
 	return handlerTrouble(one, lasts, why, load);
+}
+
+function stranded({ service, handler, address, deployment_id, invocations: n, invocation_id, reason }, lasts) {
+	const name = `${service}/${handler}`,
+		filter = new URLSearchParams({ deployment: deployment_id, service, handler });
+	const to = n === 1 ? `invocations/${invocation_id}` : `invocations?${filter}&${UNFINISHED_FILTER}`;
+	const title = [link(to, {}, h("b", name)), n === 1 ? " is" : `: ${number(n)} are`, " stranded on ", h("b", address), lasts];
+	return item(`stranded ${address} ${name}`, ALARM, title, h("span.whole", `That version has no worker, and the work can't continue ${reason}`), button("deployments", "Deployments"));
 }
 
 function handlerTrouble({ kind, service, handler, invocations: n, invocation_id }, lasts, why, load) {

@@ -269,12 +269,19 @@ class Journal:
         return number
 
     def command(
-        self, code: int, message: Message | bytes, place: bytes | None = None, depth: int = 1, mark: bytes = b""
+        self,
+        code: int,
+        message: Message | bytes,
+        place: bytes | None = None,
+        depth: int = 1,
+        mark: bytes = b"",
+        draws: bytes = b"",
     ) -> bytes | None:
         """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
 
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
-        skipping ``depth`` callers, which must be SDK frames. ``mark`` is a step's, see `step_identity`.
+        skipping ``depth`` callers, which must be SDK frames. ``mark`` and ``draws`` are a step's, see
+        `step_identity`.
         """
         if self.owner != get_ident():
             raise self._refusal()
@@ -289,6 +296,8 @@ class Journal:
             if self._moved_steps is not None:
                 self._check_mark(self._position, None, body, mark)
             place += mark
+        if draws:
+            place += draws
         position = self._position
         if not position:
             place += RULES_FIELD

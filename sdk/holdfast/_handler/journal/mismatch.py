@@ -192,6 +192,22 @@ def explain_moved_step(invocation_id: str, position: int, step: str, difference:
     return "\n".join(lines)
 
 
+def explain_other_draws(invocation_id: str, position: int, step: str, where: str) -> str:
+    """Describe a step before which the handler has drawn other random values than it did originally."""
+    lines = [
+        f"The code does not match the journal of {invocation_id} at command {position + 1}.",
+        f"  now:      {step}  ({where})",
+        "  Calls of ctx.uuid() or ctx.random were added, removed or reordered before it, so their values have changed.",
+        *_ADVICE,
+    ]
+    return "\n".join(lines)
+
+
+def without_advice(explanation: str) -> str:
+    """Return what an explanation of this module says about the difference itself."""
+    return explanation.partition("\n" + _ADVICE[0])[0]
+
+
 def format_place(recorded: bytes) -> str:
     """Format the recorded source location. It is empty for the output, and for commands from other SDKs."""
     try:

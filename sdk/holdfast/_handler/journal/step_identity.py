@@ -9,19 +9,23 @@ is a mismatch only when it shows that a step has moved::
 
 Only plain data counts. Any other argument, such as a client, counts as a constant. Small arguments are encoded whole,
 which takes no loop in Python. Of large ones only a sample is taken, so that the cost does not grow with their size.
+
+Once a handler has drawn random values, its steps also carry `IssuedAt.draws`. Those values follow from their position,
+so changed code may get other ones for the same purpose. Only a check compares the field; see `replay`.
 """
 
 from __future__ import annotations
 
 import dis
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from itertools import chain, islice
+from random import Random
 from types import CodeType, FunctionType, MethodType, NoneType
 from typing import Any, cast
 from uuid import UUID
@@ -45,6 +49,7 @@ IDENTITY_CHARACTERS_MAX = 100
 """A longer identity is recorded as its start and a hash."""
 _IDENTITY, _ARGUMENTS = b"i", b"a"
 _ARGUMENTS_PREFIX = IssuedAt(step=_ARGUMENTS + bytes(4)).SerializeToString()[:-4]
+_DRAWS_PREFIX = IssuedAt(draws=bytes(4)).SerializeToString()[:-4]
 _REFERENCE = re.compile(rb"[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}|sign_1[\w-]+")
 _NUMBERS = frozenset((int, float, bool))
 _SHOWN_AS_TEXT = (UUID, Decimal, date, time, timedelta)
@@ -63,12 +68,17 @@ def identity_field(identity: object) -> bytes:
 
 
 def arguments_field(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], references: set[bytes] | None
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    references: set[bytes] | None,
+    passed: list[bytes] | None = None,
 ) -> bytes:
     """Return the encoded mark for a step without an identity; empty if it has no arguments.
 
     ``references`` are the UUIDs that the context has generated, in hex; None until it generates one or an awakeable.
     Those and the ids of awakeables count as constants, because they stay in their places when the steps move.
+    The UUIDs among the arguments are appended to ``passed``.
     """
     if type(function) is not FunctionType or function.__closure__ or function.__defaults__:
         args = (*args, *_bound_values(function))
@@ -84,13 +94,23 @@ def arguments_field(
         _add_parts(args, parts)
         content = ascii(parts).encode()
     if references is not None:
-        content = _REFERENCE.sub(partial(_unless_generated, references), content)
+        content = _REFERENCE.sub(partial(_unless_generated, references, passed), content)
     return _ARGUMENTS_PREFIX + crc32(content).to_bytes(4)
 
 
-def _unless_generated(references: set[bytes], found: re.Match[bytes]) -> bytes:
+def _unless_generated(references: set[bytes], passed: list[bytes] | None, found: re.Match[bytes]) -> bytes:
     text = found[0]
-    return b"" if text.startswith(b"sign_1") or text.replace(b"-", b"") in references else text
+    if (digits := text.replace(b"-", b"")) in references:
+        if passed is not None:
+            passed.append(digits)
+        return b""
+    return b"" if text.startswith(b"sign_1") else text
+
+
+def draws_field(generators: Iterable[Random], passed: list[bytes]) -> bytes:
+    """Return the encoded checksum of how far the generators have advanced, and of the UUIDs that a step gets."""
+    positions = [generator.getstate()[1][-1] for generator in generators]
+    return _DRAWS_PREFIX + crc32(ascii(positions).encode() + b"".join(dict.fromkeys(passed))).to_bytes(4)
 
 
 def _field_values(value: object) -> list[object]:

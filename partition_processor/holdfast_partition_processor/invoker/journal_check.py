@@ -1,0 +1,125 @@
+"""Asks a process of an app whether its code can continue an invocation. It replays the journal, and changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+
+from google.protobuf.message import DecodeError
+
+from holdfast_partition_processor.invoker.host import InvokerHost
+from holdfast_partition_processor.invoker.list_items import ListItems
+from holdfast_partition_processor.invoker.state_reads import StateReads
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.scope import split
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import PROTOCOL_VERSION, MalformedFrame, MessageType, encode_frame, split_frames
+from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.session import FrameTooLarge, Session, SessionStream
+
+ANSWER_SECONDS = 5.0
+"""How long a check may take, besides the time for its entries."""
+ENTRIES_PER_SECOND_MIN = 2_000
+WITHDRAWN = 499
+
+
+class CheckFailed(Exception):
+    """The process has not answered. The message says why."""
+
+
+def request_frames(host: InvokerHost, row: Invocation) -> bytes:
+    """Return CheckJournal, Start and the journal of an invocation's current row."""
+    text_id, target = encode_invocation_id(row.id), row.target
+    key = split(target.key)[1] if target.key else ""
+    opening = ep.Open(
+        service=target.service,
+        handler=target.handler,
+        key=key,
+        protocol_version=PROTOCOL_VERSION,
+        attempt=row.attempt,
+        invocation_id=text_id,
+        created_at_ms=row.created_ms,
+        node_time_ms=host.now_ms(),
+        awakeables=row.awakeables,
+    )
+    has_failed = row.retry_count > row.unreached
+    request = ep.CheckJournal(open=opening, has_failed=has_failed)
+    if row.status is Status.SUSPENDED and row.waiting is not None:
+        request.is_suspended = True
+        request.waiting_signals.extend(row.waiting.signals)
+        request.waiting_named_signals.extend(row.waiting.named_signals)
+    if row.has_step_records:
+        records = host.read_step_records(row.id)
+        request.started_steps.extend(int.from_bytes(sub, "big") for sub, record in records if record.start_token)
+    start = pb.StartMessage(
+        id=row.id,
+        debug_id=text_id,
+        known_entries=row.journal_length,
+        partial_state=True,  # The journal contains every value that was read.
+        key=key,
+        random_seed=row.random_seed or seed_of(row.id),
+    )
+    journal = host.read_journal(row.id, row.journal_length)
+    assert journal is not None, "an unfinished invocation has its journal"
+    if row.list_bytes:
+        journal = ListItems(host, StateReads()).insert(target, journal)
+    head = encode_frame(MessageType.CHECK_JOURNAL, request.SerializeToString())
+    return head + encode_frame(MessageType.START, start.SerializeToString()) + journal
+
+
+async def check_journal(session: Session, frames: bytes, entries: int) -> ep.JournalChecked:
+    """Send the result of `request_frames` on a stream of its own, and return the answer. Raises CheckFailed."""
+    if not session.has_capacity:
+        raise CheckFailed("the worker's session is full, or has ended")
+    question, seconds = _Question(), ANSWER_SECONDS + entries / ENTRIES_PER_SECOND_MIN
+    session.open(question)
+    try:
+        question.stream.send(frames)
+        async with asyncio.timeout(seconds):
+            answer = await question.answer
+    except FrameTooLarge as error:
+        raise CheckFailed(f"the journal can't be sent: {error}") from None
+    except TimeoutError:
+        raise CheckFailed(f"the replay has not ended within {seconds:.0f} s") from None
+    finally:
+        if question.stream.id in session.streams:
+            question.stream.reset(WITHDRAWN, "the answer is no longer needed")
+    if isinstance(answer, str):
+        raise CheckFailed(answer)
+    return answer
+
+
+class _Question:
+    """Implements `StreamUser`. `answer` gets the app's answer, or the reason why there is none."""
+
+    def __init__(self) -> None:
+        self.answer: asyncio.Future[ep.JournalChecked | str] = asyncio.get_running_loop().create_future()
+        self.stream: SessionStream
+
+    def opened(self, stream: SessionStream) -> None:
+        self.stream = stream
+
+    def received(self, data: bytes) -> None:
+        self.stream.consumed(len(data))
+        try:
+            for code, _, body in split_frames(data):
+                if code == MessageType.CREDIT:
+                    self.stream.granted(ep.Credit.FromString(body).bytes)
+                    continue
+                if code == MessageType.JOURNAL_CHECKED:
+                    self._end(ep.JournalChecked.FromString(body))
+                elif code == MessageType.RESET:
+                    self._end(ep.Reset.FromString(body).message)
+                else:
+                    raise MalformedFrame(f"unexpected type 0x{code:04x}")
+                self.stream.close()
+                return
+        except (MalformedFrame, DecodeError) as error:
+            self._end(f"the worker's answer is invalid: {error}")
+
+    def lost(self, code: int, message: str) -> None:
+        self._end(message)
+
+    def _end(self, answer: ep.JournalChecked | str) -> None:
+        if not self.answer.done():
+            self.answer.set_result(answer)

@@ -1,0 +1,373 @@
+"""Moves the invocations of versions that have lost their workers to the version in use, if its code fits them.
+
+::
+
+    a scan of the rows ───────────┐                           ┌─ fits ─────▶ MoveInvocation
+    a failed attempt, first ──────┼─▶ a worker checks the ────┤
+    those that stay, in turns ────┘   journal                 └─ differs ──▶ it stays, and is *stranded*
+
+A move only changes the pin: a sleeper sleeps on, and a pause remains. `apply` refuses it if the invocation has an
+attempt, or has had one since the check, so a worker of the old version may come back at any moment.
+
+Nothing here is stored; a new leader scans and checks again. A refusal holds for one journal and one worker process. So
+a later release is asked in its turn, also if it has the same version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import NamedTuple
+
+from holdfast_log.types import LogFull, NotLeader, Overloaded
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
+from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
+from holdfast_partition_processor.invoker.thread_watch import DetachedStops
+from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import Deployment, MoveInvocation
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import COMMAND_FORMATS
+from holdfast_proto.session import Session
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA, version_at
+
+logger = logging.getLogger(__name__)
+
+ROWS_PER_STEP = 250
+MOVES_PER_STEP = 16
+"""Most checks that a worker gets at once. Its calls wait while it replays them."""
+BYTES_PER_STEP = 1024 * 1024
+"""A step takes no further invocation once it has journals of this size."""
+REVIEW_SECONDS = 0.5
+"""At this interval, the next `ROWS_PER_STEP` of the invocations that stay are looked at again."""
+REFUSAL_SECONDS = 600.0
+"""How long a refusal holds at most, since its cause may lie outside the code, as with a codec's key."""
+UNANSWERED_MAX = 3
+"""An invocation is reported after this many checks in a row got no answer. The pause between them doubles each time,
+because its replay may be what ends or blocks the worker."""
+DIFFERENCE_CHARACTERS_MAX = 1_000
+AFTER_ERROR_SECONDS = 60.0
+
+
+class Origin(NamedTuple):
+    """What the stranded invocations of one report have in common."""
+
+    deployment_id: str
+    service: str
+    handler: str
+
+
+@dataclass(frozen=True, slots=True)
+class Stay:
+    """Why an invocation has not moved."""
+
+    origin: Origin
+    reason: str = ""  # Empty unless it is stranded.
+    since_ms: int = 0  # When it was first found stranded.
+    # The remaining fields describe its last check, which is repeated once any of them is out of date.
+    session: Session | None = None
+    journal_length: int = 0
+    until: float = -inf  # In the loop's time.
+    unanswered: int = 0  # If not 0, only `until` counts.
+
+
+class _Move(NamedTuple):
+    row: Invocation
+    target: Deployment
+    session: Session | None = None  # None if no check is needed.
+    request: bytes = b""
+
+
+class Mover:
+    """The moves of one partition, for one term of its leader. The movers of a node share ``pace``."""
+
+    def __init__(
+        self,
+        processor: PartitionProcessor,
+        host: InvokerHost,
+        sessions: Sessions,
+        catalog: Callable[[], Catalog],
+        pace: Pace,
+    ) -> None:
+        self._processor = processor
+        self._host = host
+        self._sessions = sessions
+        self._catalog = catalog
+        self._pace = pace
+        self._loop = asyncio.get_running_loop()
+        self._stops = DetachedStops(sessions, slots=0)
+        self._sources: frozenset[str] = frozenset()  # The deployments whose invocations are to move.
+        self._scan_from: bytes | None = None  # None unless a scan is under way.
+        self._needs_scan = False
+        self._urgent: dict[bytes, None] = {}  # Invocations that want to run now.
+        self._queue: deque[bytes] = deque()
+        self._staying: dict[bytes, Stay] = {}
+        self._unreviewed: deque[bytes] = deque()
+        self.stranded: dict[Origin, dict[bytes, Stay]] = {}
+        """The part of `_staying` that has a reason, oldest first."""
+        self._unlogged = Counter[tuple[str, str]]()  # Moves, by the names of their source and target.
+        self._has_work = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._closed = False
+
+    def catalog_changed(self) -> None:
+        sources = frozenset(() if self._closed else _sources(self._catalog()))
+        self._needs_scan |= not sources <= self._sources
+        self._sources = sources
+        if not sources:
+            self._stop()
+            return
+        self._queue = deque(dict.fromkeys((*self._queue, *self._staying)))
+        self._has_work.set()
+        if self._task is None:
+            self._task = self._loop.create_task(self._run())
+
+    def changed(self, row: Invocation) -> None:
+        """Take the new row of an invocation that fails, is paused, or has stopped being so."""
+        if row.deployment in self._sources and row.status is Status.BACKING_OFF:
+            self._urgent[row.id] = None
+            self._has_work.set()
+
+    def close(self) -> None:
+        self._closed, self._sources = True, frozenset()
+        self._stop()
+
+    def _stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self._log_moves()
+        self._task, self._scan_from, self._needs_scan = None, None, False
+        for ids in (self._urgent, self._queue, self._staying, self._unreviewed, self.stranded):
+            ids.clear()
+
+    # ------------------------------------------------------------ finding invocations
+
+    async def _run(self) -> None:
+        review_at = 0.0
+        while True:
+            if self._loop.time() >= review_at:
+                review_at = self._loop.time() + REVIEW_SECONDS
+                self._review()
+            has_work = self._urgent or self._queue or self._needs_scan or self._scan_from is not None
+            if has_work and self._may_propose:
+                try:
+                    await self._pace.run(self._step)
+                except Exception:
+                    logger.exception("moving invocations of partition %d failed", self._processor.partition)
+                    self._needs_scan = True
+                    await asyncio.sleep(AFTER_ERROR_SECONDS)
+                continue
+            self._log_moves()
+            self._has_work.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REVIEW_SECONDS):
+                    await self._has_work.wait()
+
+    @property
+    def _may_propose(self) -> bool:
+        return self._processor.paused_since_ms is None and not self._host.behind(COMMAND_FORMATS[MoveInvocation])
+
+    def _review(self) -> None:
+        if not self._queue:
+            if not self._unreviewed:
+                self._unreviewed.extend(self._staying)
+            self._queue.extend(self._unreviewed.popleft() for _ in range(min(ROWS_PER_STEP, len(self._unreviewed))))
+
+    def _scan(self) -> None:
+        """Queue the invocations in the next page of rows."""
+        if self._scan_from is None:
+            self._scan_from, self._needs_scan = b"", False
+        page = list(self._processor.storage.scan(t.INVOCATIONS, b"", self._scan_from, ROWS_PER_STEP))
+        self._scan_from = page[-1][0] + b"\x00" if len(page) == ROWS_PER_STEP else None
+        self._queue.extend(row.id for _, row in page if self._is_left(row))
+
+    def _is_left(self, row: Invocation) -> bool:
+        return row.deployment in self._sources and row.status is not Status.COMPLETED
+
+    async def _step(self) -> None:
+        if not self._queue and (self._needs_scan or self._scan_from is not None):
+            self._scan()
+        moves: dict[bytes, _Move] = {}
+        size = 0
+        for _ in range(ROWS_PER_STEP):
+            if len(moves) == MOVES_PER_STEP or size >= BYTES_PER_STEP or not (self._urgent or self._queue):
+                break
+            invocation_id = next(iter(self._urgent)) if self._urgent else self._queue.popleft()
+            self._urgent.pop(invocation_id, None)
+            if (move := self._plan(invocation_id)) is not None:
+                moves[invocation_id] = move
+                size += len(move.request)
+        await asyncio.gather(*map(self._carry_out, moves.values()))
+
+    # ------------------------------------------------------------ deciding
+
+    def _plan(self, invocation_id: bytes) -> _Move | None:
+        """Return the move that the invocation is ready for, or else note why it stays."""
+        row, catalog = self._processor.invocation(invocation_id), self._catalog()
+        if row is None or not self._is_left(row):
+            self._forget(invocation_id)
+            return None
+        target = row.target
+        try:
+            old = catalog.resolve_at(row.deployment, target.service, target.handler)
+        except CatalogError:  # Its attempts fail with that error.
+            old = None
+        if old is None or is_pinned(old):
+            self._forget(invocation_id)
+            return None
+        stay = self._staying.get(row.id)
+        if stay is None or stay.origin.deployment_id != row.deployment:
+            stay = self._keep(row, Stay(_origin(row)))
+        if row.status is Status.INVOKED or self._old_worker_may_continue(row, old.deployment):
+            return None
+        try:
+            new = catalog.route(target, row.id)
+        except CatalogError:
+            in_use = catalog.services[target.service].deployment
+            self._refuse(row, in_use, f"it has no handler {target.service}/{target.handler}")
+            return None
+        if new.deployment.has_lost_workers or is_pinned(new):
+            self._keep(row, Stay(stay.origin))
+        elif new.handler.type is not target.type:
+            self._refuse(row, new.deployment, f"{target.service}/{target.handler} has become another kind of handler")
+        elif row.commands <= 1 or has_same_shape(old, new):
+            return _Move(row, new.deployment)
+        elif new.deployment.http is not None:
+            self._refuse(row, new.deployment, "it is served over HTTP, where nodes can't have a journal checked")
+        else:
+            return self._plan_check(row, new.deployment, stay)
+        return None
+
+    def _old_worker_may_continue(self, row: Invocation, source: Deployment) -> bool:
+        """Return whether a worker of the invocation's version is back, or may still have its steps."""
+        connected, are_more_expected = self._sessions.connected(source.address)
+        if row.may_have_detached_steps:
+            return bool(connected) or are_more_expected
+        return any(not session.peer_is_draining for session in connected)
+
+    def _plan_check(self, row: Invocation, target: Deployment, stay: Stay) -> _Move | None:
+        connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
+        is_unchanged = stay.session in connected and stay.journal_length == row.journal_length
+        if (is_unchanged or stay.unanswered) and self._loop.time() < stay.until:
+            return None
+        able = [session for session in connected if session.peer.checks_journals]
+        if connected and not able:
+            self._refuse(row, target, "its SDK is too old to check journals")
+        if not able:
+            return None
+        session = min(able, key=lambda each: (each.is_held_up, len(each.streams)))
+        return _Move(row, target, session, request_frames(self._host, row))
+
+    # ------------------------------------------------------------ moving
+
+    async def _carry_out(self, move: _Move) -> None:
+        row = move.row
+        if move.session is not None and not await self._fits(move, move.session):
+            return
+        source = self._catalog().deployments.get(row.deployment)
+        if source is None or not self._is_left(row) or self._old_worker_may_continue(row, source):
+            return
+        command = MoveInvocation(row.id, move.target.id, row.deployment, row.incarnation, row.attempt, row.commands)
+        settled = asyncio.Event()
+        try:
+            self._processor.submit(command, settled.set, settled.set)
+        except (NotLeader, Overloaded, LogFull):
+            return  # It stays, so this leader or the next one comes back to it.
+        await settled.wait()
+        now = self._processor.invocation(row.id)
+        if now is not None and now.deployment == row.deployment:
+            self.changed(now)  # It has had another attempt meanwhile.
+            return
+        self._forget(row.id)
+        self._processor.counts.moved += 1
+        self._unlogged[_name(source), _name(move.target)] += 1
+        if row.may_have_detached_steps:
+            self._stops.ended(source.address, row)
+
+    async def _fits(self, move: _Move, session: Session) -> bool:
+        row, unanswered = move.row, 0
+        try:
+            answer = await check_journal(session, move.request, row.journal_length)
+            if answer.fits:
+                return True
+            difference, seconds = answer.difference or "its worker gives no reason", REFUSAL_SECONDS
+        except CheckFailed as failure:
+            unanswered = self._staying.get(row.id, Stay(_origin(row))).unanswered + 1
+            difference, seconds = f"the check has failed: {failure}", min(REFUSAL_SECONDS, 2 ** min(unanswered - 1, 16))
+        reason = "" if 0 < unanswered < UNANSWERED_MAX else _reason(move.target, difference)
+        until = self._loop.time() + seconds
+        self._keep(row, Stay(_origin(row), reason, self._since_ms(row), session, row.journal_length, until, unanswered))
+        return False
+
+    def _log_moves(self) -> None:
+        for (source, target), count in self._unlogged.items():
+            partition = self._processor.partition
+            logger.info("partition %d has moved %d invocations from %s to %s", partition, count, source, target)
+        self._unlogged.clear()
+
+    # ------------------------------------------------------------ those that stay
+
+    def _refuse(self, row: Invocation, target: Deployment, difference: str) -> None:
+        self._keep(row, Stay(_origin(row), _reason(target, difference), self._since_ms(row)))
+
+    def _since_ms(self, row: Invocation) -> int:
+        earlier = self.stranded.get(_origin(row), {}).get(row.id)
+        return self._host.now_ms() if earlier is None else earlier.since_ms
+
+    def _keep(self, row: Invocation, stay: Stay) -> Stay:
+        earlier = self._staying.get(row.id)
+        if earlier is not None and (earlier.origin != stay.origin or not stay.reason):
+            self._forget(row.id)
+        self._staying[row.id] = stay
+        if stay.reason:
+            self.stranded.setdefault(stay.origin, {})[row.id] = stay
+        return stay
+
+    def _forget(self, invocation_id: bytes) -> None:
+        stay = self._staying.pop(invocation_id, None)
+        if stay is not None and stay.reason:
+            del self.stranded[stay.origin][invocation_id]
+            if not self.stranded[stay.origin]:
+                del self.stranded[stay.origin]
+
+
+def is_pinned(handler: ResolvedHandler) -> bool:
+    """Return whether the handler, or else its service, has opted out of moves."""
+    return dict((*handler.service.metadata, *handler.handler.metadata)).get(PINNED_METADATA) == "true"
+
+
+def has_same_shape(old: ResolvedHandler, new: ResolvedHandler) -> bool:
+    """Return whether two versions of a service declare that they can replay each other's journals."""
+    shape = dict(old.service.metadata).get(JOURNAL_SHAPE_METADATA)
+    return bool(shape) and (JOURNAL_SHAPE_METADATA, shape) in new.service.metadata
+
+
+def _sources(catalog: Catalog) -> Iterator[str]:
+    """Yield the deployments that have lost their workers, and have a service that another one still serves."""
+    deployments = catalog.deployments.values()
+    served = {service.name for each in deployments if not each.has_lost_workers for service in each.services}
+    for deployment in deployments:
+        if deployment.has_lost_workers and any(service.name in served for service in deployment.services):
+            yield deployment.id
+
+
+def _origin(row: Invocation) -> Origin:
+    return Origin(row.deployment, row.target.service, row.target.handler)
+
+
+def _name(deployment: Deployment) -> str:
+    version = version_at(deployment.address)
+    return f"deployment {deployment.id}" if version is None else f"version {version}"
+
+
+def _reason(target: Deployment, difference: str) -> str:
+    """The text is interned, because most stranded invocations have the same."""
+    return sys.intern(f"in {_name(target)}: {difference[:DIFFERENCE_CHARACTERS_MAX]}")

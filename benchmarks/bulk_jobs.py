@@ -13,7 +13,7 @@ import argparse
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,7 +21,7 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.apps.bulk import call
+from benchmarks.harness.beside_sleepers import POLL_SECONDS, p99, probe, start_sleepers
 from benchmarks.harness.report import Row, show_rows
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
@@ -29,13 +29,6 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 
 SECONDS_MAX = 1_800.0
-SLEEPERS_PER_HANDLER = 2_000
-DAY_SECONDS = 86_400
-WRITE_BACK_SECONDS = 2.0
-"""The time within which applied changes are written back to the tables' file."""
-PROBE_SECONDS = 0.01
-PROBE_CONNECTIONS = 32
-POLL_SECONDS = 0.1
 
 
 class Bench:
@@ -50,9 +43,9 @@ class Bench:
 
     def rows(self, options: argparse.Namespace) -> Iterator[Row]:
         count = options.invocations
-        self._start_sleepers(count)
+        start_sleepers(self._client, self._admin, count)
         quiet_until = time.monotonic() + options.seconds
-        before = _p99(self._probe(lambda: time.monotonic() > quiet_until))
+        before = p99(probe(self._client, lambda: time.monotonic() > quiet_until))
         yield Row("p99 before", count, before, "ms")
 
         program = str(Path(sys.executable).with_name("holdfast"))
@@ -63,7 +56,7 @@ class Bench:
             ThreadPoolExecutor(1) as pool,
         ):
             failing = pool.submit(self._fail_over, count, kill) if options.fail_over else None
-            calls = self._probe(lambda: kill.poll() is not None)
+            calls = probe(self._client, lambda: kill.poll() is not None)
             took, output = time.monotonic() - started, kill.communicate()[0]
         if output != f"killed {count:,} invocations\n":
             raise RuntimeError(f"the command printed {output!r}")
@@ -72,33 +65,8 @@ class Bench:
             lost_at, led_at = failing.result()
             yield Row("fail-over", count, round(led_at - lost_at, 2), "s")
             calls = [(due, done) for due, done in calls if done < lost_at or due > led_at]
-        yield Row("p99 meanwhile", count, _p99(calls), "ms")
-        yield Row("p99 growth", count, round(_p99(calls) - before, 2), "ms", "100,000: < 50 ms")
-
-    def _start_sleepers(self, count: int) -> None:
-        for first in range(0, count, SLEEPERS_PER_HANDLER):
-            part = min(SLEEPERS_PER_HANDLER, count - first)
-            call(self._client, "wake_many", {"first_at": time.time() + DAY_SECONDS, "count": part, "every": 0})
-        call(self._client, "wait_asleep", count)
-        request = pb.GetClusterStatusRequest()
-        while any(each.running_invocations for each in self._admin.GetClusterStatus(request, timeout=30).partitions):
-            time.sleep(POLL_SECONDS)
-        time.sleep(WRITE_BACK_SECONDS)
-
-    def _probe(self, is_over: Callable[[], bool]) -> list[tuple[float, float]]:
-        """Send calls at a fixed rate, and return for each when it was due and when it was answered."""
-
-        def timed(due: float) -> tuple[float, float]:
-            call(self._client, "echo", 1)
-            return due, time.monotonic()
-
-        due, sent = time.monotonic(), []
-        with ThreadPoolExecutor(PROBE_CONNECTIONS) as pool:
-            while not is_over():
-                time.sleep(max(0.0, due - time.monotonic()))
-                sent.append(pool.submit(timed, due))
-                due += PROBE_SECONDS
-        return [each.result() for each in sent]
+        yield Row("p99 meanwhile", count, p99(calls), "ms")
+        yield Row("p99 growth", count, round(p99(calls) - before, 2), "ms", "100,000: < 50 ms")
 
     def _fail_over(self, count: int, kill: subprocess.Popen[str]) -> tuple[float, float]:
         """Kill the driving node during the job. Return when that was, and when all partitions had a leader again."""
@@ -115,10 +83,6 @@ class Bench:
 
 def _admin(cluster: Cluster, number: int) -> admin_pb2_grpc.AdminStub:
     return admin_pb2_grpc.AdminStub(grpc.insecure_channel(cluster.grpc[number]))
-
-
-def _p99(calls: list[tuple[float, float]]) -> float:
-    return round(1e3 * sorted(done - due for due, done in calls)[len(calls) * 99 // 100], 2)
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""The app for `bulk.py`, `bulk_jobs.py` and `sleepers.py`: handlers that make many calls, long journals, or sleep."""
+"""The app for `bulk.py`, `bulk_jobs.py`, `moves.py` and `sleepers.py`: many calls, long journals, and sleeps."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ QUICK = {"inactivity_timeout": 0}
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HOLDFAST_WORKERS__GRACE", "1s")
+        patch.setenv("HOLDFAST_WORKERS_GRACE", "1s")
         started = start_node(tmp_path_factory.mktemp("moves"))
     yield started
     started.process.kill()
@@ -133,7 +133,7 @@ async def test_an_object_and_a_workflow_that_wake_without_a_worker_continue(node
 
         @cart.handler
         async def hold(ctx: ObjectContext) -> list[str]:
-            items = ctx.list("items", str)
+            items = ctx.state_list("items", str)
             items.append("tea")
             ctx.set("by", "first")
             seen = [*await items.read(), await ctx.get("by", str)]

@@ -353,7 +353,12 @@ class World:
                 invocation_id, invocation_id[:8] + self.rng.randbytes(16), self.rng.randrange(8), "", request
             ),
         ]
-        return partition_of_id(invocation_id, PARTITIONS), self.rng.choice(commands)
+        number = partition_of_id(invocation_id, PARTITIONS)
+        if (row := self.partitions[number].storage.get_invocation(t.sortable_id(invocation_id))) is not None:
+            commands.append(
+                c.MoveInvocation(row.id, "dp_2", row.deployment, row.incarnation, row.attempt, row.commands)
+            )
+        return number, self.rng.choice(commands)
 
     def signal(self) -> tuple[int, c.Command] | None:
         if not self.known:

@@ -80,6 +80,10 @@ class Cluster:
     def grpc(self) -> list[str]:
         return self._addresses(1)
 
+    @property
+    def admin(self) -> list[str]:
+        return self._addresses(2)
+
     def data(self, number: int) -> Path:
         return self.directory / self.names[number]
 
@@ -127,7 +131,7 @@ class Cluster:
 
     def _partitions(self, number: int) -> tuple[bool, list[str]]:
         """Return whether the node can serve all partitions, and its role in each."""
-        url = f"http://{self._addresses(2)[number]}/ready"
+        url = f"http://{self.admin[number]}/ready"
         try:
             with urllib.request.urlopen(url, timeout=ASK_SECONDS) as answer:
                 return True, list(json.load(answer)["partitions"].values())

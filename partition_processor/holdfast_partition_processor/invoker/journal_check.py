@@ -9,11 +9,18 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.list_items import ListItems
 from holdfast_partition_processor.invoker.state_reads import StateReads
-from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import PROTOCOL_VERSION, MalformedFrame, MessageType, encode_frame, split_frames
+from holdfast_proto.framing import (
+    PROTOCOL_VERSION,
+    MalformedFrame,
+    MessageType,
+    encode_frame,
+    is_notification,
+    split_frames,
+)
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.session import FrameTooLarge, Session, SessionStream
 
@@ -42,9 +49,10 @@ def request_frames(host: InvokerHost, row: Invocation) -> bytes:
         node_time_ms=host.now_ms(),
         awakeables=row.awakeables,
     )
-    has_failed = row.retry_count > row.unreached
-    request = ep.CheckJournal(open=opening, has_failed=has_failed)
-    if row.status is Status.SUSPENDED and row.waiting is not None:
+    journal = host.read_journal(row.id, row.journal_length)
+    assert journal is not None, "an unfinished invocation has its journal"
+    request = ep.CheckJournal(open=opening, has_failed=row.retry_count > row.unreached)
+    if row.waiting is not None and not (row.status is Status.PAUSED and _has_arrived(row, row.waiting, journal)):
         request.is_suspended = True
         request.waiting_signals.extend(row.waiting.signals)
         request.waiting_named_signals.extend(row.waiting.named_signals)
@@ -59,12 +67,21 @@ def request_frames(host: InvokerHost, row: Invocation) -> bytes:
         key=key,
         random_seed=row.random_seed or seed_of(row.id),
     )
-    journal = host.read_journal(row.id, row.journal_length)
-    assert journal is not None, "an unfinished invocation has its journal"
     if row.list_bytes:
         journal = ListItems(host, StateReads()).insert(target, journal)
     head = encode_frame(MessageType.CHECK_JOURNAL, request.SerializeToString())
     return head + encode_frame(MessageType.START, start.SerializeToString()) + journal
+
+
+def _has_arrived(row: Invocation, waiting: Waiting, journal: bytes) -> bool:
+    """Return whether something that the invocation waits for has arrived, which does not wake a paused one."""
+    unseen = (body for code, _, body in split_frames(journal, len(journal))[row.replayed :] if is_notification(code))
+    return any(
+        each.completion_id in waiting.completions
+        or each.signal_id in waiting.signals
+        or each.signal_name in waiting.named_signals
+        for each in map(pb.Notification.FromString, unseen)
+    )
 
 
 async def check_journal(session: Session, frames: bytes, entries: int) -> ep.JournalChecked:

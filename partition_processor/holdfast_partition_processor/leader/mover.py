@@ -51,8 +51,9 @@ REVIEW_SECONDS = 0.5
 REFUSAL_SECONDS = 600.0
 """How long a refusal holds at most, since its cause may lie outside the code, as with a codec's key."""
 UNANSWERED_MAX = 3
-"""An invocation is reported after this many checks in a row got no answer. The pause between them doubles each time,
-because its replay may be what ends or blocks the worker."""
+"""An invocation is reported after this many checks in a row got no answer."""
+RETRY_SECONDS = 1.0
+"""The pause after such a check. It doubles each time, because the replay may be what ends or blocks the worker."""
 DIFFERENCE_CHARACTERS_MAX = 1_000
 AFTER_ERROR_SECONDS = 60.0
 
@@ -73,10 +74,11 @@ class Stay:
     reason: str = ""  # Empty unless it is stranded.
     since_ms: int = 0  # When it was first found stranded.
     # The remaining fields describe its last check, which is repeated once any of them is out of date.
+    target_id: str = ""
     session: Session | None = None
     journal_length: int = 0
     until: float = -inf  # In the loop's time.
-    unanswered: int = 0  # If not 0, only `until` counts.
+    unanswered: int = 0  # If not 0, only `target_id` and `until` count.
 
 
 class _Move(NamedTuple):
@@ -228,13 +230,10 @@ class Mover:
             stay = self._keep(row, Stay(_origin(row)))
         if row.status is Status.INVOKED or self._old_worker_may_continue(row, old.deployment):
             return None
-        try:
-            new = catalog.route(target, row.id)
-        except CatalogError:
-            in_use = catalog.services[target.service].deployment
+        new, in_use = catalog.route(target, row.id), catalog.services[target.service].deployment
+        if new.deployment.has_lost_workers and not in_use.has_lost_workers:
             self._refuse(row, in_use, f"it has no handler {target.service}/{target.handler}")
-            return None
-        if new.deployment.has_lost_workers or is_pinned(new):
+        elif new.deployment.has_lost_workers or is_pinned(new):
             self._keep(row, Stay(stay.origin))
         elif new.handler.type is not target.type:
             self._refuse(row, new.deployment, f"{target.service}/{target.handler} has become another kind of handler")
@@ -256,7 +255,7 @@ class Mover:
     def _plan_check(self, row: Invocation, target: Deployment, stay: Stay) -> _Move | None:
         connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
         is_unchanged = stay.session in connected and stay.journal_length == row.journal_length
-        if (is_unchanged or stay.unanswered) and self._loop.time() < stay.until:
+        if stay.target_id == target.id and (is_unchanged or stay.unanswered) and self._loop.time() < stay.until:
             return None
         able = [session for session in connected if session.peer.checks_journals]
         if connected and not able:
@@ -300,11 +299,22 @@ class Mover:
                 return True
             difference, seconds = answer.difference or "its worker gives no reason", REFUSAL_SECONDS
         except CheckFailed as failure:
-            unanswered = self._staying.get(row.id, Stay(_origin(row))).unanswered + 1
-            difference, seconds = f"the check has failed: {failure}", min(REFUSAL_SECONDS, 2 ** min(unanswered - 1, 16))
+            earlier = self._staying.get(row.id)
+            unanswered = 1 + (earlier.unanswered if earlier is not None and earlier.target_id == move.target.id else 0)
+            difference = f"the check has failed: {failure}"
+            seconds = min(REFUSAL_SECONDS, RETRY_SECONDS * 2 ** min(unanswered - 1, 16))
         reason = "" if 0 < unanswered < UNANSWERED_MAX else _reason(move.target, difference)
-        until = self._loop.time() + seconds
-        self._keep(row, Stay(_origin(row), reason, self._since_ms(row), session, row.journal_length, until, unanswered))
+        stay = Stay(
+            _origin(row),
+            reason,
+            since_ms=self._since_ms(row),
+            target_id=move.target.id,
+            session=session,
+            journal_length=row.journal_length,
+            until=self._loop.time() + seconds,
+            unanswered=unanswered,
+        )
+        self._keep(row, stay)
         return False
 
     def _log_moves(self) -> None:

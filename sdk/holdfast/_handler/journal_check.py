@@ -110,8 +110,9 @@ class JournalCheck:
             return ""
         if journal.first_new is not None and journal.first_new.command.startswith(PATCHED):
             return ""  # The code says how it treats the invocations that have come this far.
-        names = set(request.waiting_named_signals).difference(journal.awaited.waiting_named_signals)
-        awakeables = set(request.waiting_signals).difference(journal.awaited.waiting_signals, [SIGNAL_CANCEL])
+        awaited = journal.awaited if journal.closed else journal.suspension()  # A step may be due beside the wait.
+        names = set(request.waiting_named_signals).difference(awaited.waiting_named_signals)
+        awakeables = set(request.waiting_signals).difference(awaited.waiting_signals, [SIGNAL_CANCEL])
         if not (names or awakeables):
             return ""
         what = f'signal "{min(names)}"' if names else "an awakeable"

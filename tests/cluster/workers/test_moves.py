@@ -230,6 +230,12 @@ def changing(is_changed):
             await ctx.run(step, name="notify")
         await ctx.signal("go", str)
 
+    @service.handler
+    async def retries_while_waiting(ctx: Context) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step(retry=AN_HOUR)(lambda: 1 / 0))
+            await ctx.signal("go", str)
+
     return service
 
 
@@ -246,13 +252,15 @@ DIFFERENCES = {
 
 
 async def test_those_that_do_not_fit_stay_and_are_reported_until_a_release_fits(node):
-    statuses = dict.fromkeys([*DIFFERENCES, "patched"], "suspended")
+    statuses = dict.fromkeys([*DIFFERENCES, "patched"], "suspended") | {"retries_while_waiting": "backing-off"}
     async with rolled(node, changing(False), changing(True), statuses) as (client, sent):
         await soon(lambda: stranded(node, "changed").keys() == DIFFERENCES.keys(), "all are reported")
         for handler, reason in (await asyncio.to_thread(stranded, node, "changed")).items():
             assert re.search(f"^in version changed-2: .*{DIFFERENCES[handler]}", reason), reason
         expected = dict.fromkeys(DIFFERENCES, ("suspended", "changed-1"))
-        await reach(node, "changed", {**expected, "patched": ("suspended", "changed-2")})
+        await reach(
+            node, "changed", expected | {name: (statuses[name], "changed-2") for name in statuses.keys() - expected}
+        )
         status = await asyncio.to_thread(node.cli, "status")
         assert status.code == 1
         assert re.search(f'{sent["renamed_step"].id} .* stranded.* on version changed-1.*"bill"', status.out)
@@ -260,11 +268,15 @@ async def test_those_that_do_not_fit_stay_and_are_reported_until_a_release_fits(
 
         await client.signal(sent["renamed_signal"].id, "go", "")
         await soon(lambda: "has received signal" in stranded(node, "changed").get("renamed_signal", ""), "a new check")
+        await command(node, "invocations", "pause", sent["skipped_approval"].id)
+        await client.signal(sent["skipped_approval"].id, "another", "")
         await command(node, "invocations", "kill", sent.pop("added_draw").id, "--yes")
         await soon(lambda: "added_draw" not in stranded(node, "changed"), "a killed one is not reported")
 
         async with worker(node, "changed-3", changing(False)), asyncio.timeout(60):
-            del sent["patched"]
+            await soon(lambda: rows(node, "changed")["skipped_approval"] == ("paused", "changed-3"), "it was kept")
+            await command(node, "invocations", "resume", sent["skipped_approval"].id)
+            del sent["patched"], sent["retries_while_waiting"]
             await sent.pop("renamed_signal").result()
             for each in sent.values():
                 await client.signal(each.id, "go", "")

@@ -355,9 +355,8 @@ class World:
         ]
         number = partition_of_id(invocation_id, PARTITIONS)
         if (row := self.partitions[number].storage.get_invocation(t.sortable_id(invocation_id))) is not None:
-            commands.append(
-                c.MoveInvocation(row.id, "dp_2", row.deployment, row.incarnation, row.attempt, row.commands)
-            )
+            move = c.MoveInvocation(row.id, "dp_2", row.deployment, row.incarnation, row.attempt, row.commands)
+            commands.append(move)
         return number, self.rng.choice(commands)
 
     def signal(self) -> tuple[int, c.Command] | None:

@@ -1,0 +1,193 @@
+"""When a leader moves an invocation, and when it must not. tests/cluster/workers/test_moves.py has real workers."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.invoker.journal_check import CheckFailed
+from holdfast_partition_processor.leader import mover
+from holdfast_partition_processor.leader.leadership import LeaderDuties
+from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.model import command as c
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from holdfast_proto.session import Limits
+from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke
+from tests.partition_processor.leader.fixture import Fixture
+from tests.waiting import until
+
+RUN = c.StoredFrame(MessageType.RUN, pb.RunCommandMessage(result_completion_id=1).SerializeToString())
+OLD, NEW = "worker://old", "worker://new"
+
+
+def version(name, revision, *, is_lost=False):
+    handler = c.Handler("greet", c.HandlerType.SERVICE, c.PayloadRule(), c.PayloadRule())
+    services = (c.Service("greeter", c.ServiceType.SERVICE, (handler,)),)
+    deployment = c.Deployment(f"dp_{name}", f"worker://{name}", 0, "", 6, 6, services, (revision,))
+    return replace(deployment, use=c.VersionUse(vacant_since_ms=int(is_lost)))
+
+
+def process(*, is_draining=False):
+    peer = Limits(checks_journals=True)
+    return SimpleNamespace(peer=peer, peer_is_draining=is_draining, is_held_up=False, streams={}, name=object())
+
+
+class Moving(Fixture):
+    """A partition whose old version has lost its workers. It also plays the sessions, and the worker that checks."""
+
+    def __init__(self):
+        self.catalog = Catalog.of([version("old", 1, is_lost=True), version("new", 2)])
+        self.processes = {OLD: [], NEW: [process()]}
+        self.told_to_stop, self.checks, self.outdated_nodes = [], 0, []
+        self.answer = self.fits
+        super().__init__()
+        self.log.run()
+
+    def duties(self, processor):
+        def create(host):
+            host.behind = lambda format_needed: self.outdated_nodes if format_needed > 3 else []
+            self.mover = mover.Mover(processor, host, self, lambda: self.catalog, Pace())
+            return self.mover
+
+        return LeaderDuties(processor, invoker=FakeInvoker, courier=lambda *_: None, mover=create)
+
+    def connected(self, address):
+        return self.processes[address], False
+
+    def broadcast(self, address, call, seconds, skip):
+        self.told_to_stop.append(address)
+
+    async def check(self, session, frames, entries):
+        self.checks += 1
+        return await self.answer()
+
+    async def fits(self):
+        return ep.JournalChecked(fits=True)
+
+    async def apply(self, *commands):
+        for command in commands:
+            self.processor.submit(command)
+        await self.commit()
+
+    async def lose_attempt(self, number, *, steps_may_run=False):
+        """Create an invocation that has begun a step on the old version, and backs off."""
+        id = invocation_id(number)
+        lost = c.AttemptFailed(id, 1, c.Failure(503, "lost"), c.Retry(10**9), steps_may_run=steps_may_run)
+        await self.apply(invoke(number), c.Effects(id, 1, (RUN,), "dp_old"), lost)
+
+    def pin(self, number):
+        self.log.commit()
+        return self.processor.invocation(invocation_id(number)).deployment
+
+    async def reviews(self):
+        """Wait until the mover has looked at the invocations that stay a few more times."""
+        for _ in range(3):
+            await asyncio.sleep(mover.REVIEW_SECONDS)
+            await self.commit()
+
+
+@pytest.fixture
+async def f(monkeypatch):
+    monkeypatch.setattr(mover, "REVIEW_SECONDS", 0.01)
+    moving = Moving()
+    monkeypatch.setattr(mover, "check_journal", moving.check)
+    yield moving
+    moving.mover.close()
+
+
+async def test_nothing_moves_until_all_nodes_can_read_the_command(f):
+    f.outdated_nodes = ["node-2"]
+    await f.lose_attempt(1)
+    await f.reviews()
+    assert (f.pin(1), f.checks) == ("dp_old", 0)
+    f.outdated_nodes = []
+    await until(lambda: f.pin(1) == "dp_new")
+
+
+async def test_nothing_moves_while_the_cluster_is_paused(f):
+    f.processes[NEW] = []
+    await f.lose_attempt(1)
+    await f.apply(c.SetPartitionPaused(True))
+    f.processes[NEW] = [process()]
+    await f.reviews()
+    assert f.pin(1) == "dp_old"
+    await f.apply(c.SetPartitionPaused(False))
+    await until(lambda: f.pin(1) == "dp_new")
+
+
+async def test_detached_steps_are_left_to_a_draining_worker_and_stopped_in_one_that_returns_later(f):
+    f.processes[OLD] = [process(is_draining=True)]
+    await f.lose_attempt(1, steps_may_run=True)
+    await f.lose_attempt(2)
+    await until(lambda: f.pin(2) == "dp_new")
+    await f.reviews()
+    assert (f.pin(1), f.told_to_stop) == ("dp_old", [])
+    f.processes[OLD] = []
+    await until(lambda: f.pin(1) == "dp_new" and f.told_to_stop == [OLD])
+
+
+async def test_a_worker_that_returns_during_the_check_keeps_its_invocation(f):
+    async def worker_returns():
+        f.processes[OLD] = [process()]
+        return await f.fits()
+
+    f.answer = worker_returns
+    await f.lose_attempt(1)
+    await until(lambda: f.checks)
+    await f.reviews()
+    assert (f.pin(1), f.checks) == ("dp_old", 1)
+
+
+async def test_a_journal_that_has_grown_during_the_check_is_checked_again(f):
+    async def old_worker_goes_on():
+        f.answer, id = differs, invocation_id(1)
+        step = c.StoredFrame(MessageType.RUN, pb.RunCommandMessage(result_completion_id=2).SerializeToString())
+        lost = c.AttemptFailed(id, 2, c.Failure(503, "lost"), c.Retry(10**9))
+        await f.apply(c.ResumeInvocation(id), c.Effects(id, 2, (step,)), lost)
+        return await f.fits()
+
+    async def differs():
+        return ep.JournalChecked(difference="its second step")
+
+    f.answer = old_worker_goes_on
+    await f.lose_attempt(1)
+    await until(lambda: f.pin(1) and f.mover.stranded)
+    await f.reviews()
+    assert (f.pin(1), f.checks, f.processor.counts.moved) == ("dp_old", 2, 0)
+
+
+async def test_a_check_that_ends_its_worker_is_repeated_ever_later_but_a_new_version_is_asked_at_once(f, monkeypatch):
+    async def crashes():
+        f.processes[NEW] = [process()]
+        raise CheckFailed("the session has ended")
+
+    monkeypatch.setattr(mover, "UNANSWERED_MAX", 1)
+    monkeypatch.setattr(mover, "RETRY_SECONDS", 600)
+    f.answer = crashes
+    await f.lose_attempt(1)
+    await until(lambda: f.mover.stranded)
+    await f.reviews()
+    assert f.checks == 1
+    f.answer, f.processes["worker://fix"] = f.fits, [process()]
+    f.catalog = Catalog.of([*f.catalog.deployments.values(), version("fix", 3)])
+    await until(lambda: f.pin(1) == "dp_fix" and not f.mover.stranded)
+
+
+async def test_a_scan_finds_all_idle_invocations_and_those_that_want_to_run_go_first(f, monkeypatch):
+    monkeypatch.setattr(mover, "ROWS_PER_STEP", 7)
+    monkeypatch.setattr(mover, "MOVES_PER_STEP", 2)
+    lost, f.catalog = f.catalog, Catalog.of([version("old", 1), version("new", 2)])
+    f.processor.catalog_changed()
+    for number in range(1, 31):
+        await f.lose_attempt(number)
+    f.catalog = lost
+    f.processor.catalog_changed()
+    await f.lose_attempt(31)
+    await until(lambda: {f.pin(number) for number in range(1, 32)} == {"dp_new"})
+    moved = [command.id for command in f.log.commands() if isinstance(command, c.MoveInvocation)]
+    assert len(moved) == 31
+    assert invocation_id(31) in moved[:4]

@@ -320,7 +320,7 @@ class Mover:
     def _log_moves(self) -> None:
         for (source, target), count in self._unlogged.items():
             partition = self._processor.partition
-            logger.info("partition %d has moved %d invocations from %s to %s", partition, count, source, target)
+            logger.info("partition %d has moved invocations from %s to %s: %d", partition, source, target, count)
         self._unlogged.clear()
 
     # ------------------------------------------------------------ those that stay

@@ -95,7 +95,8 @@ class JournalCheck:
         """Describe the handler's error, unless it was raised past the journal's end, where the old code failed too."""
         error = self._replay.error
         assert error is not None, "a failed replay has an error"
-        if self._request.has_failed and not self._journal.commands_left and not isinstance(error, InvalidValue):
+        has_failed_there = self._request.has_failed and not self._request.is_suspended
+        if has_failed_there and not self._journal.commands_left and not isinstance(error, InvalidValue):
             return ""
         summary = type(error).__name__ if self._has_codec else summarize_error(error)
         place = raise_location(error)
@@ -105,12 +106,12 @@ class JournalCheck:
         """Describe how the handler has stopped waiting for a signal or an awakeable, which no command records."""
         request, journal = self._request, self._journal
         if not request.is_suspended:
-            if end == "waits" and journal.awaited.waiting_named_signals and self._last_signal in journal.unread:
+            if end == "waits" and journal.suspended_on.waiting_named_signals and self._last_signal in journal.unread:
                 return f'it has received signal "{self._last_signal}", but with this code {message}'
             return ""
         if journal.first_new is not None and journal.first_new.command.startswith(PATCHED):
             return ""  # The code says how it treats the invocations that have come this far.
-        awaited = journal.awaited if journal.closed else journal.suspension()  # A step may be due beside the wait.
+        awaited = journal.suspended_on if journal.closed else journal.suspension()  # A step may be due meanwhile.
         names = set(request.waiting_named_signals).difference(awaited.waiting_named_signals)
         awakeables = set(request.waiting_signals).difference(awaited.waiting_signals, [SIGNAL_CANCEL])
         if not (names or awakeables):
@@ -122,11 +123,11 @@ class JournalCheck:
 class _CheckedJournal(TracedJournal):
     """Notes what the handler waits for at the end, and keeps the handler's log lines out of the worker's log."""
 
-    __slots__ = ("awaited", "unread")
+    __slots__ = ("suspended_on", "unread")
 
     def __init__(self, invocation_id: str, command_bytes_max: int) -> None:
         super().__init__(invocation_id, command_bytes_max)
-        self.awaited = pb.SuspensionMessage()
+        self.suspended_on = pb.SuspensionMessage()
         self.unread: set[str] = set()
 
     @property
@@ -134,5 +135,5 @@ class _CheckedJournal(TracedJournal):
         return True
 
     def suspension(self) -> pb.SuspensionMessage:
-        self.awaited, self.unread = super().suspension(), set(self.unread_signals())
-        return self.awaited
+        self.suspended_on, self.unread = super().suspension(), set(self.unread_signals())
+        return self.suspended_on

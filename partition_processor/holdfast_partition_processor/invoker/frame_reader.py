@@ -49,11 +49,11 @@ _COMMANDS = frozenset(filter(is_command, _STORED_IN_SESSIONS))
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
 _RUN_COMPLETION = int(M.RUN_COMPLETION)
-_END = int(M.END)
-_EMPTY_END = ParsedFrame(_END, b"", None, validate(_END, b"", HandlerType.SERVICE))
+_RECURRING = frozenset({int(M.END), int(M.SET_STATE)})
+"""Frames that many invocations send with the same body, such as a change of their status."""
 """The End that all invocations send. It is shared, so its message must not be changed."""
 RECURRING_BYTES_MAX = 128
-"""Largest AwaitingOn frame whose parsed form is cached."""
+"""Largest frame of `_RECURRING`, or AwaitingOn frame, whose parsed form is cached."""
 AWAITED_MAX = 1_000
 """Most AwaitingOn frames in a row, without other activity. More would only waste the node's time."""
 AWAITED_BYTES_MAX = 16 * 1024
@@ -154,10 +154,10 @@ class FrameReader(msgspec.Struct, eq=False):
                 if code not in storable:
                     self._read_control(received, code, body)
                     continue
-                if body or code != _END:
-                    frame = ParsedFrame(code, body, None, validate(code, body, handler))
+                if code in _RECURRING and len(body) <= RECURRING_BYTES_MAX:
+                    frame = _parse_recurring(code, body, handler)
                 else:
-                    frame = _EMPTY_END
+                    frame = ParsedFrame(code, body, None, validate(code, body, handler))
                 if code in _READERS and (frame := _READERS[code](self, received, frame, flags)) is None:
                     received.control_bytes += HEADER_BYTES + len(body)
                     continue
@@ -406,6 +406,12 @@ class FrameReader(msgspec.Struct, eq=False):
 def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:
     problem = "is used twice" if number else "is not set; they count from 1"
     return InvalidFrame(f"{M(code).name}: {field} {number} {problem}")
+
+
+@lru_cache(maxsize=1_024)
+def _parse_recurring(code: int, body: bytes, handler: HandlerType) -> ParsedFrame:
+    """Parse a frame of `_RECURRING`. The result is shared, so it must not be changed. Raises InvalidFrame."""
+    return ParsedFrame(code, body, None, validate(code, body, handler))
 
 
 @lru_cache(maxsize=1_024)

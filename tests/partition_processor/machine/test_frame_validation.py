@@ -92,6 +92,8 @@ def test_each_handler_type_may_send_only_its_own_frames(name: str, kind: Handler
                 assert step == 1
             case int(step):
                 assert step == pb.RunCommandMessage.FromString(frame.body).result_completion_id
+            case bytes(value):
+                assert value == pb.GetEagerStateCommandMessage.FromString(frame.body).value.content
             case StateWrite(key=key, value=value):
                 sent = pb.SetStateCommandMessage.FromString(frame.body)
                 assert (key, value) == (sent.key, sent.value.content)

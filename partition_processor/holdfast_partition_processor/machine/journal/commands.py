@@ -117,8 +117,8 @@ def _get_state(context: ApplyContext, update: InvocationUpdate, message: pb.GetL
         large_reads.record(context, update, value, command)
 
 
-def _get_eager_state(context: ApplyContext, update: InvocationUpdate, message: pb.GetEagerStateCommandMessage) -> None:
-    large_reads.record(context, update, message.value.content, update.length - 1)
+def _get_eager_state(context: ApplyContext, update: InvocationUpdate, value: bytes) -> None:
+    large_reads.record(context, update, value, update.length - 1)
 
 
 def _get_state_keys(

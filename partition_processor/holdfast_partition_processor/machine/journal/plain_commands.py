@@ -30,11 +30,15 @@ class Output(msgspec.Struct, frozen=True, gc=False):
     failure: Failure | None
 
 
-PlainCommand: TypeAlias = StateWrite | Output | int
+PlainCommand: TypeAlias = StateWrite | Output | bytes | int
 
 
 def state_write(message: pb.SetStateCommandMessage) -> StateWrite:
     return StateWrite(message.key, message.value.content, message.kept_ms)
+
+
+def value_read(message: pb.GetEagerStateCommandMessage) -> bytes:
+    return message.value.content
 
 
 def output(message: pb.OutputCommandMessage) -> Output:

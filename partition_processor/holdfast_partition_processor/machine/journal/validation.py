@@ -257,6 +257,7 @@ assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of
 
 _CONVERSIONS: Mapping[int, _Conversion] = {
     M.SET_STATE: plain_commands.state_write,
+    M.GET_EAGER_STATE: plain_commands.value_read,
     M.OUTPUT: plain_commands.output,
     M.RUN: plain_commands.step_number,
 }

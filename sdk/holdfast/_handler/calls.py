@@ -112,11 +112,11 @@ class Calls(msgspec.Struct, eq=False):
         self._open.add(call)
         return future
 
-    def _headers(self, headers: Mapping[str, str] | None) -> list[pb.Header]:
+    def _headers(self, headers: Mapping[str, str] | None) -> list[pb.Header] | None:
         trace = self._invocation.trace
         if trace is not None:
             headers = {**trace.headers, **(headers or {})}
-        return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else []
+        return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else None
 
     def _target(self, handler: Handler[..., Any], idempotency_key: str | None) -> HandlerDefinition:
         """Validate a call's target. Raises TypeError if it is not a handler, and TerminalError for an invalid key."""

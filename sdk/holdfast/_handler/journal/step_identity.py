@@ -143,8 +143,8 @@ class SmallValueEncoder:
 
 def _encode_bounded(encoder: Encoder, value: object) -> bytearray:
     buffer = bytearray(WHOLE_BYTES_MAX)
-    with memoryview(buffer):  # A buffer that has a view can't grow, so this stops early for a large value.
-        encoder.encode_into(value, buffer)
+    _view = memoryview(buffer)  # A buffer that has a view can't grow, so the encoder stops early for a large value.
+    encoder.encode_into(value, buffer)
     return buffer
 
 

@@ -58,14 +58,15 @@ Its stream's last frame then goes with it, so that both are stored in one log en
 """
 LARGE_BYTES = 64 * 1024
 """Pieces above this size are not joined with their neighbours, which would copy them."""
-UNCOPIED_BYTES = 64 * 1024
+UNCOPIED_BYTES = 192 * 1024
 """A flush above this size usually has large pieces. It is parsed without protobuf, which would copy them twice."""
 JOINED_PIECE_BYTES = 1_024
 """A flush whose pieces are larger than this on average is encoded without protobuf, which would copy them twice."""
 END_BYTES_MAX = 64
 """Maximum size of a frame that is assumed to be a stream's bare last frame; see `FLUSH_BYTES_MAX`."""
-PIECES_MAX = 32
-"""With this many pieces pending, a flush is sent before the loop iteration ends, so that the peer can work in parallel.
+EARLY_PIECES_MIN, EARLY_PIECES_MAX = 32, 128
+"""A flush is sent before the loop iteration ends once it has a piece for half of the streams, within these bounds. The
+peer then works on that half in parallel. Smaller flushes cost both ends more wake-ups, and the node more log entries.
 """
 STREAM_ID_MAX = 0xFFFF_FFFF
 OVERDRAFT_BYTES_MAX = 2 * FRAME_BYTES_MAX
@@ -370,6 +371,7 @@ class Session(Flow):
         self._queue: deque[SessionStream] = deque()  # Streams that have a backlog and stream credit.
         self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
+        self._early_pieces = EARLY_PIECES_MIN  # The number of pending pieces at which they are flushed early.
         self._hello: ep.Hello | None = ep.Hello(
             session_version=SESSION_VERSION,
             stream_credit_bytes=own.stream_credit_bytes,
@@ -461,11 +463,12 @@ class Session(Flow):
     def put(self, id: int, frames: bytes) -> None:
         ids = self._ids
         if not ids:
+            self._early_pieces = min(max(len(self.streams) // 2, EARLY_PIECES_MIN), EARLY_PIECES_MAX)
             self.wake()
         ids.append(id)
         self._frames.append(frames)
         self.credit -= len(frames)
-        if len(ids) == PIECES_MAX:  # Only once, because flushing again is useless while the connection is blocked.
+        if len(ids) == self._early_pieces:  # Only once: flushing again is useless while the connection is blocked.
             self.flush_now()
 
     @property

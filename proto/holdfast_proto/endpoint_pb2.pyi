@@ -1144,6 +1144,7 @@ class StepStart(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     WITHDRAWN_FIELD_NUMBER: _builtins.int
+    REVOCABLE_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     token: _builtins.int
@@ -1154,6 +1155,8 @@ class StepStart(_message.Message):
     """From Open.features 5 on: the function was not called under `token`, and will not be. The node forgets that token,
     but no other, so this may be sent before the answer has arrived. There is no answer.
     """
+    revocable: _builtins.bool
+    """in the answer: all nodes can store `withdrawn`, so the step may still be left to another process"""
     def __init__(
         self,
         *,
@@ -1161,10 +1164,11 @@ class StepStart(_message.Message):
         token: _builtins.int = ...,
         refused: _builtins.bool = ...,
         withdrawn: _builtins.bool = ...,
+        revocable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "step", b"step", "token", b"token", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "revocable", b"revocable", "step", b"step", "token", b"token", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1172,7 +1176,11 @@ Global___StepStart: _TypeAlias = StepStart  # noqa: Y015
 
 @_typing.final
 class Running(_message.Message):
-    """0xFC40, endpoint to node, from Open.features 5 on: what would be to blame if the process ended now. It is sent for the
+    """0xFC41 BARRIER, endpoint to node, empty, from Open.features 5 on and not in request-response mode. The node sends it
+    back when the attempt's earlier frames are durable. An attempt's last frame has no answer, and may be lost with the
+    leader. So a barrier precedes it if the next attempt would otherwise need something that only this process knows.
+
+    0xFC40, endpoint to node, from Open.features 5 on: what would be to blame if the process ended now. It is sent for the
     replay and the steps of a suspect, and for a step's last permitted execution. It is not stored.
     """
 

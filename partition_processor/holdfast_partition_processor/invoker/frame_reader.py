@@ -86,6 +86,7 @@ class Received(msgspec.Struct, gc=False):
     non_journal_bytes: int = 0  # The part of `size` that does not go into the journal.
     has_step_report: bool = False
     withdraws_start: bool = False
+    has_barrier: bool = False
     answers: bytes = b""  # The frames to send to the endpoint at once.
     parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
     running_threads: list[int] = []  # Steps that have ended while their threads still run.
@@ -367,6 +368,8 @@ class FrameReader(msgspec.Struct, eq=False):
                 self.awaiting = awaiting
         elif code == M.RUNNING:
             self._read_running(received, ep.Running.FromString(body))
+        elif code == M.BARRIER and not self.stream.defers_input:
+            received.has_barrier = True
         elif code == M.CREDIT:
             received.granted += ep.Credit.FromString(body).bytes
         elif code == M.HALF_CLOSE and self.stream.may_park:

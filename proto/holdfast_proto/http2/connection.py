@@ -359,7 +359,7 @@ class Connection:
         self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX
         self.on_capacity: Callable[[], None] = lambda: None
         """Called when a client may open a stream again, or never again; see `has_capacity`."""
-        self._pings: deque[Callable[[], None]] = deque()  # The callbacks of the unanswered pings, oldest first.
+        self._pings: deque[Callable[[], object]] = deque()  # The callbacks of unanswered pings, oldest first.
         self._on_outgoing = on_outgoing
         self.on_request = on_request
         self._streams_max = STREAMS_BEFORE_SETTINGS
@@ -449,7 +449,7 @@ class Connection:
         self._wake_if_sendable()
         return out
 
-    def ping(self, on_pong: Callable[[], None] = lambda: None) -> None:
+    def ping(self, on_pong: Callable[[], object] = lambda: None) -> None:
         """Send a PING, and call ``on_pong`` when the peer has answered it."""
         self._pings.append(on_pong)
         self.put(frame(frames.PING, 0, 0, b"holdfast"))

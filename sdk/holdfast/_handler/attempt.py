@@ -87,6 +87,8 @@ RUNNING_FEATURES = 5
 """From this level on, a node accepts Running."""
 WITHDRAWAL_FEATURES = 5
 """From this level on, a node accepts `StepStart.withdrawn`."""
+BARRIER_FEATURES = 5
+"""From this level on, a node answers a barrier."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
 _START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CONFIRM
 _EXCLUSIVE = HandlerType.EXCLUSIVE
@@ -254,6 +256,9 @@ class Attempt:
         elif code == MessageType.RUNNING:
             if (turns := self.create_turns()) is not None:
                 turns.answered(ep.Running.FromString(body).step)
+        elif code == MessageType.BARRIER:
+            if self._steps is not None and self._steps.barrier is not None:
+                self._steps.barrier.answered()
         elif code != MessageType.COMMAND_ACK:
             raise ProtocolError(f"message type 0x{code:04x} after the known entries")
         return True
@@ -264,6 +269,9 @@ class Attempt:
             self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
         elif code == MessageType.RUN_COMPLETION:
             self._steps.recorded(pb.Notification.FromString(body).completion_id)
+            self._fail_if_idle()
+        elif code == MessageType.BARRIER and self._steps.barrier is not None:
+            self._steps.barrier.answered()
             self._fail_if_idle()
         elif code == MessageType.SIGNAL and pb.Notification.FromString(body).signal_id == SIGNAL_CANCEL:
             self._send_failure()  # Only the next attempt can raise the cancellation.
@@ -682,6 +690,11 @@ class Attempt:
     def has_withdrawals(self) -> bool:
         return self._opening is not None and self._opening.features >= WITHDRAWAL_FEATURES
 
+    @property
+    def has_barriers(self) -> bool:
+        opening = self._opening
+        return opening is not None and opening.features >= BARRIER_FEATURES and not self._environment.suspends_eagerly
+
     def progress_sender(self) -> ProgressSender | None:
         steps, opening, environment = self._steps, self._opening, self._environment
         if steps is None or opening is None:
@@ -845,6 +858,8 @@ class Attempt:
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
             if may_wait and self._awaits_proposal():
                 return
+            if environment.steps.is_draining and self._steps is not None and not self._steps.passes_barrier():
+                return  # Elsewhere, retries that begin meanwhile could put the suspension off for ever.
             if not (self._steps is not None and self._steps.has_withheld and self.hand_back(SHUTTING_DOWN)):
                 self.suspend()
 
@@ -908,7 +923,7 @@ class Attempt:
 
         No step may be running, and the handler must be blocked or not have begun. ``reason`` is shown to operators.
         """
-        if not self.is_returnable:
+        if not self.is_returnable or (self._steps is not None and not self._steps.passes_barrier()):
             return False
         if self._is_traceless:  # It stays an invocation that has not begun: it can expire, or go to a newer version.
             self._held = []
@@ -974,6 +989,7 @@ class Attempt:
             self._fail_if_idle()
         else:
             steps.begin_nothing_more(step)
+            self._fail_if_idle()
 
     def fail_now(self, error: BaseException) -> None:
         """End the attempt with an error, and cancel its steps, because their results could not be delivered."""
@@ -985,7 +1001,7 @@ class Attempt:
         steps = self._steps
         if self.phase is not FAILING or steps is None or steps.has_running:
             return
-        if self._environment.suspends_eagerly or not steps.has_late_proposals:
+        if self._environment.suspends_eagerly or (steps.passes_barrier() and not steps.has_late_proposals):
             self._send_failure()
 
     def _send_failure(self) -> None:

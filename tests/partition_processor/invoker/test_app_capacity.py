@@ -92,6 +92,11 @@ class Site(Bench):
     def connected(self, address):
         return [process.node for process in self.processes], False
 
+    def broadcast(self, address, call, seconds, skip):
+        for process in self.processes:
+            if process.node is not skip:
+                call(process.node)
+
     def start_many(self, count: int) -> list[bytes]:
         return [self.start(self.row(), INPUT) for _ in range(count)]
 

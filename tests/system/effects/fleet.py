@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -78,6 +80,7 @@ class Fleet:
         process = self._take()
         os.kill(process.pid, signal.SIGTERM)
         if not self.has_sessions:  # The other apps note it themselves.
+            eventually(lambda: not self._is_listening(), f"{process.name} has handled the signal")
             self.note("draining", process.pid, time.monotonic())
         if self.transport == "workers":
             self._replace()
@@ -96,6 +99,11 @@ class Fleet:
         finally:
             os.kill(pid, signal.SIGCONT)
             self.note("cut off", pid, at, until=time.monotonic())
+
+    def _is_listening(self) -> bool:
+        with socket.socket() as probe:
+            probe.settimeout(1)
+            return probe.connect_ex(("127.0.0.1", self.port)) != errno.ECONNREFUSED
 
     def _take(self) -> Process:
         return self._serving.pop(self._source.randrange(len(self._serving)))

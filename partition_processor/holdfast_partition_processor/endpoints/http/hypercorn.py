@@ -11,6 +11,7 @@ Version 0.18 does that in two cases:
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from holdfast_proto.http2 import ErrorCode, Head, Receiver, StreamLost
 from holdfast_proto.http2.connection import Connection
@@ -31,7 +32,7 @@ class HeadFirstRequest(Receiver):
         self._held: list[tuple[bytes, bool]] | None = []  # the arguments of `send`; None once the body is released
         self._stream = connection.open(head, self)
         # Not at once, because the server's reset follows its answer in the same read.
-        connection.ping(lambda: asyncio.get_running_loop().call_soon(self._release))
+        connection.ping(partial(asyncio.get_running_loop().call_soon, self._release))
 
     def _release(self) -> None:
         held, self._held = self._held, None

@@ -18,6 +18,7 @@ from holdfast._handler.diagnostics.failure import final_traceback, is_programmin
 from holdfast._handler.invocation import ActiveAttempt, Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.steps import at_most_once
+from holdfast._handler.steps.barrier import Barrier
 from holdfast._handler.steps.detached import AttachedAttempt
 from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.execution import NotBegun
@@ -90,6 +91,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         ...
 
     @property
+    def has_barriers(self) -> bool:
+        """Whether the node would answer a `Barrier`."""
+        ...
+
+    @property
     def is_returnable(self) -> bool:
         """Whether the node would take the attempt back."""
         ...
@@ -159,6 +165,8 @@ class AttemptSteps:
         "_unresumed",
         "_value_bytes_max",
         "_waiting_for_others",
+        "_withdrawn",
+        "barrier",
         "executing",
         "has_withheld",
         "progress",
@@ -193,6 +201,8 @@ class AttemptSteps:
         self._starting: dict[int, Step] | None = None  # steps that run at most once, and wait for the node's answer
         self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
         self._grace: Cancellable | None = None  # ends the wait for steps that a task group has cancelled
+        self._withdrawn: tuple[Step, ...] = ()  # cancelled steps whose starts were withdrawn, perhaps not durably
+        self.barrier: Barrier | None = None
         self.has_withheld = False
         """Whether steps were left to another process, because this one drains."""
         self.progress: ProgressSender | None = None
@@ -347,7 +357,7 @@ class AttemptSteps:
             self._late_proposals.discard(number)
 
     def finish_running(self, failed: Step | None, is_group_failure: bool) -> bool:
-        """Choose the steps that a failing attempt waits for, and return whether there are any. ``failed`` is the cause.
+        """Choose what a failing attempt waits for, and return whether there is anything. ``failed`` is the cause.
 
         A step that the handler has given up may hang, and a replay would give it up again. But a task group gives its
         steps up only because of the failure, so those get a limited time."""
@@ -356,9 +366,21 @@ class AttemptSteps:
         wanted = running if is_group_failure else [step for step in running if not step.is_settled]
         if wanted and given_up and is_group_failure and self._grace is None:
             self._grace = self._executor.call_later(DETACHED_STEP_MS, partial(self._drop_running, given_up))
-        for step in [*wanted, *(step for step in self._proposed if not step.is_settled)]:
+        unrecorded = [step for step in self._proposed if is_group_failure or not step.is_settled]
+        for step in [*wanted, *unrecorded]:
             step.outlive_handler()
-        return bool(wanted)
+        if unrecorded or any(step.start_token for step in self.executing):
+            self._require_barrier()
+        return bool(wanted) or (self.barrier is not None and self.barrier.is_pending)
+
+    def _require_barrier(self) -> None:
+        if self._owner.has_barriers:
+            self.barrier = self.barrier or Barrier(self._owner.send_frames)
+            self.barrier.require()
+
+    def passes_barrier(self) -> bool:
+        """See `Barrier.passes`."""
+        return self.barrier is None or self.barrier.passes()
 
     def begin_nothing_more(self, failed: Step | None) -> None:
         """Drop all steps but those that `finish_running` has chosen, and those that back off."""
@@ -383,6 +405,7 @@ class AttemptSteps:
         for step in sorted(dropped, key=_COMPLETION_ID):
             if step.start_token:
                 self._withdraw_start(step)
+                self._withdrawn += (step,)
             self._release_permit(step)
         if self._unresumed:
             self.resume_adopted()
@@ -395,7 +418,7 @@ class AttemptSteps:
                 self._drop(step)
 
     def _must_withhold(self, step: Step) -> bool:
-        """A step that has asked to start goes on, because a cluster in an upgrade can't withdraw that request."""
+        """A step that has asked to start waits for the answer, which says whether the request can be withdrawn."""
         return self._executor.is_draining and not step.start_token and self._owner.is_returnable
 
     def _withhold(self, step: Step) -> None:
@@ -473,6 +496,7 @@ class AttemptSteps:
     def _withdraw_start(self, step: Step) -> None:
         if self._owner.has_withdrawals:
             self._owner.send_frames([at_most_once.token_withdrawal_frame(step)])
+            self._require_barrier()
 
     def cancel_unbegun(self) -> list[bytes]:
         """Cancel the steps that have asked to start, as the attempt ends. Return the withdrawals of those not begun."""
@@ -493,6 +517,11 @@ class AttemptSteps:
         if answer.refused:
             step.set_start_token(0)
             step.execution.refuse_start(at_most_once.StartRefused())
+        elif answer.revocable and self._executor.is_draining and self._owner.is_returnable:
+            self._withdraw_start(step)
+            self._withdrawn += (step,)
+            self._release_permit(step)
+            self._withhold(step)
         else:
             step.allow_start()
             step.execution.permit_start()
@@ -596,6 +625,8 @@ class AttemptSteps:
                 self._executor.cancel(step)
                 if detach and step.start_token:
                     retained.append(step)  # Only its token is passed on.
+        if detach:
+            retained += self._withdrawn
         if retained:
             self._detached.keep(self._invocation, retained)
         if self.progress is not None:
@@ -810,6 +841,8 @@ class AttemptSteps:
             error=step.error,
             others_run=len(self.executing) > len(self._backing_off),
         )
+        if step.retry is not None and step.retry.max_attempts is not None:
+            self._require_barrier()
         self._owner.send_report(report)
 
     def _drop(self, step: Step) -> None:

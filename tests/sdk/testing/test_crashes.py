@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -143,10 +144,18 @@ async def test_a_handler_whose_own_code_crashes_is_blamed_and_its_neighbours_are
         replays.append(1)
         served = engine._driver.app._served.values()
         for each in served:
+            if (flush := each.session.take()) is not None:  # A real process has flushed before this handler began.
+                loop.call_soon(engine._driver.app._process.run, partial(each.node.receive, flush))
             each.session.take = lambda: None  # Nothing leaves the process any more.
         loop.call_soon(engine._driver.app.crash)
 
-    loop = asyncio.get_running_loop()
+    async def convert(name: str) -> str:
+        jobs.begun[name] += 1
+        if not replays:
+            await asyncio.Event().wait()
+        return "done"
+
+    loop, jobs.convert = asyncio.get_running_loop(), convert
     async with jobs as engine:
         healthy = await engine.send(jobs.run, "a")
         await until(lambda: jobs.begun["a"])

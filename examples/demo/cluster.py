@@ -119,9 +119,13 @@ class Cluster:
     def is_ready(self, number: int) -> bool:
         return self._partitions(number)[0]
 
+    def led_by(self, number: int) -> set[int]:
+        """The partitions that a node leads, by their position in its list."""
+        return {position for position, role in enumerate(self._partitions(number)[1]) if role == "leading"}
+
     def leader_of_most(self) -> int:
         """The number of the node that leads most partitions."""
-        leads = {number: self._partitions(number)[1].count("leading") for number in range(len(self.nodes))}
+        leads = {number: len(self.led_by(number)) for number in range(len(self.nodes))}
         return max(leads, key=lambda number: leads[number])
 
     def logs(self) -> str:

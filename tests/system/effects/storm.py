@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -27,6 +28,7 @@ from tests.waiting import eventually
 BACKLOG = 40
 """Programs that are submitted and unfinished at any time, several times as many as the apps have threads."""
 FINISH_SECONDS_MAX = 240.0
+LEADER_POLL_SECONDS = 0.2
 NODE_FAULTS = ("killed", "paused", "rolling_restart", "all_killed", "all_stopped")
 NETWORK_FAULTS = ("cut_off", "cut_one_way")
 
@@ -64,6 +66,8 @@ def storm(
         site = start_nodes(stack, directory, setup, fleet)
         stack.callback(fleet.close)
         fleet.start(site.cluster)
+        if not fleet.has_sessions:
+            stack.enter_context(noting_leader_changes(site.cluster, fleet))
         with Load(site.cluster, seed) as load:
             load.wait_for_progress()
             for fault in schedule(possible_faults(site, fleet), source):
@@ -118,6 +122,29 @@ def injected(fault: str, site: Site, fleet: Fleet, source: Random) -> Iterator[N
     else:
         with getattr(fleet, fault)():
             yield
+
+
+@contextmanager
+def noting_leader_changes(cluster: Cluster, fleet: Fleet) -> Iterator[None]:
+    """A leader that steps down cuts its requests. That also happens between faults, when leaders are spread again."""
+    stop = threading.Event()
+
+    def watch(number: int) -> None:
+        led, seen_at = set[int](), time.monotonic()
+        while not stop.wait(LEADER_POLL_SECONDS):
+            asked_at, leads = time.monotonic(), cluster.led_by(number)
+            if led - leads:
+                fleet.note("cut off", ledger.EVERY_PROCESS, seen_at, until=time.monotonic())
+            led, seen_at = leads, asked_at
+
+    with ThreadPoolExecutor(len(cluster.nodes)) as pool:
+        watchers = [pool.submit(watch, number) for number in range(len(cluster.nodes))]
+        try:
+            yield
+        finally:
+            stop.set()
+    for watcher in watchers:
+        watcher.result()
 
 
 class Load:

@@ -28,7 +28,7 @@ effects = Service("effects")
 
 def note(what: str, step: Step | None = None) -> None:
     event = ledger.Event(what, "" if step is None else step.name)
-    if step is not None and what == "began":
+    if step is not None and what in ("reached", "began"):
         event.at_most_once, event.timeout, event.max_attempts = step.at_most_once, step.timeout, step.max_attempts
     ledger.write(os.environ["LEDGER"], event)
 

@@ -106,8 +106,10 @@ def _broken_rules(own: list[Event], faults: list[Event]) -> Iterator[str]:
     if earlier_begins:
         if not any(has_failed(began, told.at) or was_lost(began, told.at) for began in earlier_begins):
             yield "a step was reported as failed although it ran undisturbed"
-    elif told.what == "failure":
+        return
+    # No design can tell whether a process that is lost after its permission for a step's only execution has used it.
+    lost = [reached for reached in all_of("reached") if was_lost(reached, told.at)]
+    if told.what == "failure" and not any(reached.max_attempts == 1 for reached in lost):
         yield "a step was reported as failed although it never began"
-    elif not any(was_lost(reached, told.at) for reached in all_of("reached")):
-        # No design can tell whether a process that is lost after its permission to start has used it.
+    elif not lost:
         yield "the outcome of a step that never began is unknown"

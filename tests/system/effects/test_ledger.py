@@ -28,6 +28,7 @@ def judge(history, **options):
         ("began1 began1 failure1", {"timeout": 1.0, "max_attempts": 2}),
         ("began1 died1 unknown2", {"at_most_once": True}),
         ("reached1 died1 unknown2", {"at_most_once": True}),
+        ("reached1 died1 failure2", {"max_attempts": 1}),
         ("began1 draining1 returned1 result2", {}),
     ],
 )
@@ -47,7 +48,8 @@ def test_a_history_that_the_faults_explain_is_accepted(history, options):
         ("began1 raised1 result1", {}, "that no step returned"),
         ("began1 raised1 failure1 began1", {}, "after its failure"),
         ("began1 returned1 unknown1", {}, "ran undisturbed"),
-        ("reached1 died1 failure2", {}, "failed although it never began"),
+        ("reached1 died1 failure2", {"max_attempts": 2}, "failed although it never began"),
+        ("reached1 failure1", {"max_attempts": 1}, "failed although it never began"),
         ("reached1 draining1 unknown2", {}, "never began is unknown"),
     ],
 )

@@ -60,7 +60,7 @@ def page(browser: Any) -> Iterator[Any]:
 @pytest.fixture(scope="session")
 def shop() -> Iterator[RealNode]:
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
-        node = start_node(Path(name), "--set", "workers.grace=1h")  # Tests decide when a version takes over.
+        node = start_node(Path(name))
         app = node.app(Path(name) / "app.sock", "-m tests.ui.shop")
         try:
             node.done("deployments", "register", f"unix:{name}/app.sock", "-m", f"note={HOSTILE}")
@@ -78,7 +78,13 @@ def nodes() -> Iterator[list[RealNode]]:
     Tests share them, so each uses its own names and leaves the nodes running."""
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
-        settings = ("node.partitions=3", "log.public_logs=0", f"backup.url=file://{directory}/backup")
+        # With this grace, no version of workers takes over in the middle of a dialog.
+        settings = (
+            "node.partitions=3",
+            "log.public_logs=0",
+            f"backup.url=file://{directory}/backup",
+            "workers.grace=1h",
+        )
         with serving("tests.ui.shop", directory, settings=settings) as (cluster, _):
             yield [
                 RealNode(directory, process, port, port + 1, port + 2)

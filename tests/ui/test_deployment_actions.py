@@ -60,6 +60,11 @@ def test_workers_are_shown_rolled_back_and_their_unused_version_is_removed(node,
     open_page(page, node, "deployments")
     cards = {name: page.locator(".deployments li", has=page.locator("header", has_text=name)) for name in (old, new)}
     wait_for_text(cards[new], "1 worker")
+    for share in ("10%", "100"):
+        dialog = open_dialog(cards[new], "Set share…", share=share)
+        confirm(dialog, "Set share")
+        press(dialog, "Close")
+        wait_for_text(cards[new], f"It gets {share.rstrip('%')}% of the new invocations")
     asleep = send(node, f"{payments.name}/wait")
     wait_for_status(node, asleep, "suspended")
     newer.kill()

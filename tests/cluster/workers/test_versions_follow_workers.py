@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime
+from zlib import crc32
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.waiting import until
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s"
+    settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s", "--set", "node.partitions=1"
     started = start_node(tmp_path_factory.mktemp("following"), *settings)
     yield started
     started.process.kill()
@@ -118,6 +119,48 @@ async def test_a_ramp_is_set_by_workers_and_by_an_operator_whose_choice_wins(nod
         assert (await command(node, "sql", query)).split()[-7:] == ["ramp-1", "in", "use", "90", "ramp-2", "ramp", "10"]
         await command(node, "workers", "promote", "ramp-2")
         assert set(await answers()) == {"new"}
+
+
+async def test_a_full_canary_holds_up_only_its_share_and_gets_no_call_that_has_left_it(node):
+    def keys(low, high):
+        return [key for key in map(str, range(100)) if low <= crc32(key.encode()) % 100 < high]
+
+    def busy(label):
+        cart = VirtualObject("full")
+
+        async def work() -> str:
+            if label == "new":
+                begun.set()
+                await release.wait()
+            return label
+
+        @cart.handler
+        async def who(ctx: ObjectContext) -> str:
+            return await ctx.run(work)
+
+        return cart
+
+    def queued():
+        return sum(each["length"] for each in node.json("workers", "list")["queues"] if each["service"] == "full")
+
+    begun, release = asyncio.Event(), asyncio.Event()
+    async with (
+        worker(node, "full-1", busy("old")),
+        worker(node, "full-2", busy("new"), ramp=50, concurrency=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        await reaches(node, "full-2", "ramp")
+        running = await client.send_by_name("full", "who", key=keys(0, 25)[0])
+        await begun.wait()
+        killed = await client.send_by_name("full", "who", key=keys(0, 25)[1])
+        leaving = await client.send_by_name("full", "who", key=keys(25, 50)[0])
+        await soon(lambda: queued() == 2, "two calls wait for the canary")
+        assert await client.call_by_name("full", "who", key=keys(50, 100)[0]) == "old"
+        await command(node, "invocations", "kill", killed.id)  # It stays first in its lane until that advances.
+        await command(node, "workers", "ramp", "full-2", "25")
+        release.set()
+        assert (await running.result(), await leaving.result()) == ("new", "old")
 
 
 async def test_replicas_that_compute_the_time_at_their_start_are_one_version_and_other_differences_are_named(

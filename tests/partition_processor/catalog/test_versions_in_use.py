@@ -12,6 +12,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.catalog.registration import number_revisions_of_return
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_version
+from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.release import required_format
@@ -83,6 +84,15 @@ def test_a_handler_that_only_one_version_has_runs_there():
         assert routed(version(1, old), version(2, new, share=1), key=key, handler="added") == "2"
         assert routed(version(1, old), version(2, new, share=99), key=key, handler="dropped") == "1"
     assert routed(version(1, old), version(2, new, vacant_since_ms=5), handler="added") == "2"
+
+
+@pytest.mark.parametrize(("commands", "vacant_since_ms", "runs_on"), [(1, 5, "1"), (2, 5, "2"), (1, 0, "2")])
+def test_a_pinned_invocation_leaves_a_vacant_version_by_itself_only_if_it_has_recorded_nothing(
+    commands, vacant_since_ms, runs_on
+):
+    catalog = Catalog.of([version(1, choice=ROLLBACK), version(2, vacant_since_ms=vacant_since_ms)])
+    row = SimpleNamespace(id=b"id", target=target(), deployment="2", commands=commands)
+    assert handler_of(row, catalog).deployment.id == runs_on
 
 
 def test_schedules_follow_the_version_in_use_and_end_with_a_service_that_was_rolled_back():

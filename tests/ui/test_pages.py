@@ -333,6 +333,17 @@ def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(sh
     eventually(lambda: ids[130] in rendered_ids(page), "the second page again")
 
 
+def test_home_shows_the_line_that_strands_invocations(shop: RealNode, page: Any) -> None:
+    reason = 'in version 42: recorded: run "charge" (orders.py:12, in fulfil) now: run "bill" (orders.py:12, in fulfil)'
+    trouble = {"kind": "stranded", "service": "orders", "handler": "fulfil", "invocations": 2, "reason": reason}
+    trouble |= {"address": "worker://41", "deployment_id": "dp_41"}
+    page.route("**/ui/api/troubles*", lambda route: route.fulfill(json={"troubles": [trouble]}))
+    open_page(page, shop)
+    wait_for_text(page, "2 are stranded on worker://41")
+    wait_for_text(page, reason)
+    assert "deployment=dp_41" in page.get_by_role("link", name="orders/fulfil").get_attribute("href")
+
+
 def test_the_search_dialog_finds_an_object(shop: RealNode, page: Any) -> None:
     open_page(page, shop)
     wait_for_text(page, "Needs attention")

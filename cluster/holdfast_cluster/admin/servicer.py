@@ -46,7 +46,7 @@ from holdfast_cluster.admin.deployments.view import (
 from holdfast_cluster.admin.deployments.workers import (
     WORKERS_OF_NODE,
     list_workers,
-    with_stranded_invocations,
+    with_workerless_invocations,
 )
 from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_empty
@@ -427,7 +427,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
             status.troubles.extend((await self._troubles()).troubles)
             return status
         problems, findings, backup, workers, _ = await asyncio.gather(
-            self._troubles_with_stranded(), self.cluster.problems(), node.backup_admin.status(),
+            self._complete_troubles(), self.cluster.problems(), node.backup_admin.status(),
             list_workers(node, node.maintenance.others), add_other_processes(status, node, node.maintenance.others),
         )  # fmt: skip
         status.troubles.extend(problems.troubles)
@@ -441,9 +441,10 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         """List what needs an operator's attention in the whole cluster."""
         return await self._troubles()
 
-    async def _troubles_with_stranded(self) -> pb.ListTroublesResponse:
+    async def _complete_troubles(self) -> pb.ListTroublesResponse:
         node, found = self._node, await self._troubles()
-        troubles = await with_stranded_invocations(node, node.maintenance.others, node.deployment_admin, found.troubles)
+        others = node.maintenance.others
+        troubles = await with_workerless_invocations(node, others, node.deployment_admin, found.troubles)
         return pb.ListTroublesResponse(troubles=troubles, silent=found.silent)
 
     def _unresponsive(self, problems: pb.ListTroublesResponse) -> list[pb.Finding]:

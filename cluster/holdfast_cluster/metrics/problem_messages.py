@@ -81,7 +81,10 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
             waiting = f"--deployment {trouble.deployment_id} --status backing_off --status suspended"
             move = f"holdfast invocations resume {waiting} --on latest"
-            return f"start a worker of this version, or move its invocations to the latest with `{move}`"
+            return (
+                "invocations that fit the version in use move there by themselves, unless they are pinned; for the "
+                f"others start a worker of this version, or move them without a check: `{move}`"
+            )
         case pb.Trouble.UNREACHABLE:
             move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
             return f"start the app again there, or run `{move}`; waiting invocations then continue"

@@ -3,12 +3,14 @@
 import asyncio
 import logging
 import re
+import sys
 import urllib.request
 from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
 
+from examples.demo.processes import Process
 from holdfast import (
     Client,
     Context,
@@ -23,6 +25,7 @@ from holdfast import (
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
 from tests.cluster.workers.test_versions import Salted, finish, start_waiting
+from tests.system import releases
 
 AN_HOUR = RetryPolicy(initial_interval="1h", max_interval="1h")
 QUICK = {"inactivity_timeout": 0}
@@ -438,3 +441,66 @@ async def test_a_journal_that_needs_more_than_a_streams_credit_is_checked(node):
 
     async with rolled(node, release(), release(), {"run": "suspended"}):
         await reach(node, "large", {"run": ("suspended", "large-2")})
+
+
+async def test_invocations_that_are_queued_for_a_full_worker_move_when_it_stops(node):
+    busy = []
+
+    def release(label):
+        service = labelled("full", label, **QUICK)
+
+        async def hog() -> None:
+            busy.append(label)
+            await asyncio.Event().wait()
+
+        @service.handler
+        async def occupy(ctx: Context) -> None:
+            await ctx.step(at_most_once=True)(hog)
+
+        return service
+
+    async with Client(node.address) as client:
+        async with worker(node, "full-1", release("old"), concurrency=1, shutdown_deadline=0.01):
+            waiting = [await start_waiting(node, "full") for _ in range(3)]
+            await client.send_by_name("full", "occupy")
+            await soon(lambda: busy, "the worker is full")
+            for each in waiting:
+                await client.signal(each, "go", "")
+            await soon(lambda: rows(node, "full")["wait"] == ("ready", "full-1"), "they are queued")
+        async with worker(node, "full-2", release("new"), concurrency=1), asyncio.timeout(60):
+            assert [await client.attach(each) for each in waiting] == [["old", "new"]] * 3
+
+
+RELEASED_APP = """
+from holdfast import Context, Service, serve
+
+service = Service("released")
+
+@service.handler
+async def wait(ctx: Context) -> list[str]:
+    started_on = await ctx.run(lambda: "released", name="start")
+    await ctx.signal("go", str)
+    return [started_on, "released"]
+
+serve([service])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+async def test_work_moves_from_the_released_sdk_but_not_to_it(node, tmp_path):
+    (tmp_path / "app.py").write_text(RELEASED_APP)
+    environment = {**releases.environment_of(releases.PREVIOUS, tmp_path), "HOLDFAST_CONNECT": node.address}
+    command = [sys.executable, str(tmp_path / "app.py")]
+    app = Process("app", command, tmp_path / "app.log", {**environment, "HOLDFAST_VERSION": "released-2"})
+    async with worker(node, "released-1", labelled("released", "first")):
+        earlier = await start_waiting(node, "released")
+    app.start()
+    try:
+        assert "SDK is too old" in (await soon(lambda: stranded(node, "released"), "it is reported"))["wait"]
+        later = await start_waiting(node, "released")
+        await asyncio.to_thread(app.stop)
+    finally:
+        app.kill()
+    async with worker(node, "released-3", labelled("released", "new")), asyncio.timeout(60):
+        assert [await finish(node, each) for each in (earlier, later)] == [["first", "new"], ["released", "new"]]

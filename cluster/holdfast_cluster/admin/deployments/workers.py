@@ -104,7 +104,7 @@ def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
     return list(workers.values())
 
 
-async def with_stranded_invocations(
+async def with_workerless_invocations(
     node: AdminNode, others: NodeRequests | None, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
 ) -> list[pb.Trouble]:
     """Return ``troubles``, completed with all unfinished invocations of the versions that have no worker.

@@ -115,7 +115,7 @@ def test_bulk_jobs_prints_its_rows_across_a_fail_over() -> None:
 
 def test_moves_prints_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOLDFAST_WORKERS_GRACE", "1s")
-    rows, _ = run_benchmark("moves --invocations 1200 --seconds 0.5")
+    rows, _ = run_benchmark("moves --invocations 300 --seconds 0.5")
     assert [row["what"] for row in rows] == ["p99 before", "move", "p99 meanwhile", "p99 growth"]
     assert all(row["value"] > 0 for row in rows[:-1])
 

@@ -47,7 +47,7 @@ def invocation_id_bytes(raw: bytes) -> bytes:
     """Return the id's text as bytes. Recent ids are cached, since the endpoint and the caller both receive them."""
     high, low = divmod(int.from_bytes(raw[8:], "big"), _TWELVE_DIGITS)
     key = int.from_bytes(raw[:8], "big")
-    return b"inv_1%b%b%b" % (_twelve_digits(key)[1:], _twelve_digits(high)[2:], _twelve_digits(low))
+    return b"inv_1%b%b%b" % (_shared_digits(key)[1:], _shared_digits(high)[2:], _twelve_digits(low))
 
 
 def decode_invocation_id(text: str) -> bytes:
@@ -112,6 +112,10 @@ def _twelve_digits(number: int) -> bytes:
         _PAIRS[high // _TWO_DIGITS], _PAIRS[high % _TWO_DIGITS],
         _PAIRS[low // _TWO_DIGITS], _PAIRS[low % _TWO_DIGITS],
     )  # fmt: skip
+
+
+_shared_digits = lru_cache(maxsize=128)(_twelve_digits)
+"""For the parts that the ids of consecutive calls have in common: the partition key and the time."""
 
 
 def _decode_base62(text: str) -> int:

@@ -64,7 +64,7 @@ JOINED_PIECE_BYTES = 1_024
 """A flush whose pieces are larger than this on average is encoded without protobuf, which would copy them twice."""
 END_BYTES_MAX = 64
 """Maximum size of a frame that is assumed to be a stream's bare last frame; see `FLUSH_BYTES_MAX`."""
-EARLY_PIECES_MIN, EARLY_PIECES_MAX = 32, 128
+EARLY_PIECES_MIN, EARLY_PIECES_MAX = 64, 128
 """A flush is sent before the loop iteration ends once it has a piece for half of the streams, within these bounds. The
 peer then works on that half in parallel. Smaller flushes cost both ends more wake-ups, and the node more log entries.
 """

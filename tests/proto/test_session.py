@@ -429,7 +429,7 @@ def test_large_flushes_are_written_and_read_as_protobuf_does(seed: int) -> None:
             assert ep.SessionFlush(stream_ids=split[0], frames=split[1]).ByteSize() <= len(broken)
 
 
-@pytest.mark.parametrize(("streams", "pieces"), [(40, 32), (200, 100), (1_000, 128)])
+@pytest.mark.parametrize(("streams", "pieces"), [(80, 64), (200, 100), (1_000, 128)])
 def test_a_flush_leaves_early_when_it_has_a_piece_for_half_of_the_streams(streams: int, pieces: int) -> None:
     mux, flushed = mux_of(), []
     mux.flush_now = lambda: flushed.append(len(ep.SessionFlush.FromString(mux.take()).stream_ids))

@@ -16,7 +16,17 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, DefinitionError, ObjectContext, Service, VirtualObject, asgi, aws_lambda, step_cancelled
+from holdfast import (
+    Context,
+    DefinitionError,
+    Limit,
+    ObjectContext,
+    Service,
+    VirtualObject,
+    asgi,
+    aws_lambda,
+    step_cancelled,
+)
 from holdfast._http.identity import _decode_key
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity, base58, make_key
 from holdfast_proto import endpoint_pb2 as ep
@@ -265,3 +275,30 @@ async def test_a_start_that_came_with_the_request_is_withdrawn_if_the_step_canno
     await app.close()
     frames = [(code, body) for code, _, body in split_frames(request.body)]
     assert (frames.count((M.STEP_START, withdrawal)), frames[-1][0], paid) == (1, last, ["blocks"])
+
+
+@pytest.mark.parametrize("pool", ["thread", "limit"])
+@pytest.mark.parametrize(("blocker", "last"), [("own", M.SUSPENSION), ("other", M.HAND_BACK)])
+async def test_a_step_that_has_waited_is_left_to_a_request_that_would_know_of_a_cancellation(pool, blocker, last):
+    post_office, sent, limit = Service("post"), [], Limit(1) if pool == "limit" else None
+
+    def mail(name: str) -> None:
+        sent.append(name)
+        time.sleep(0.3)
+
+    @post_office.handler
+    async def one(ctx: Context) -> None:
+        await ctx.step(limit=limit)(mail, "first")
+
+    @post_office.handler
+    async def many(ctx: Context) -> None:
+        names = ["first", "second", "third"] if blocker == "own" else ["second", "third"]
+        await asyncio.gather(*(ctx.step(limit=limit)(mail, name) for name in names))
+
+    app = asgi.app([post_office], step_threads=1 if pool == "thread" else 4, log_level=None)
+    others = [Request(app, "/invoke/post/one", [opening("")]).task] if blocker == "other" else []
+    head = opening("", invocation_id="inv_2", features=5, step_reports=True, request_response=True, continued=True)
+    request = await asyncio.wait_for(post(app, "/invoke/post/many", [head]), 20)
+    await asyncio.gather(*others)
+    await app.close()
+    assert (sent, list(split_frames(request.body))[-1][0]) == (["first"], last)

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from holdfast._handler.steps.isolation import CULPRIT_DELAY_MS, PATIENCE_MS, WAVE_GAP_MS, AttemptTurns, Isolation
+from holdfast._handler.steps.isolation import (
+    CULPRIT_DELAY_MS,
+    HOLD_CHECK_MS,
+    HOLD_MS_MAX,
+    PATIENCE_MS,
+    WAVE_GAP_MS,
+    AttemptTurns,
+    Isolation,
+)
+from holdfast._handler.steps.step import AWAITING_START
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE, HEADER_BYTES
 
@@ -96,3 +105,32 @@ def test_a_suspect_that_waits_for_capacity_says_so() -> None:
     suspect = Suspect(Process(), asks=False)
     suspect.turns.report_held_up()
     assert suspect.state == NO
+
+
+class Payout:
+    """A step that runs at most once, and is about to ask the node."""
+
+    phase = AWAITING_START
+
+    def __init__(self, process: Process) -> None:
+        self.is_held = process.isolation.holds_back(self, lambda: setattr(self, "is_held", False))
+
+
+def test_a_culprit_waits_for_steps_that_run_at_most_once_and_holds_further_ones_for_a_limited_time() -> None:
+    process, paying = Process(), [1]
+    process.isolation.is_outcome_at_risk = lambda: bool(paying)
+    culprit = Suspect(process, 2, [HANDLER_CODE])
+    process.pass_time(CULPRIT_DELAY_MS)
+    payout = Payout(process)
+    assert (culprit.state, payout.is_held) == (NO, True)
+    paying.clear()
+    process.pass_time(HOLD_CHECK_MS)
+    assert (culprit.state, payout.is_held) == (ALONE, True)
+    process.pass_time(HOLD_MS_MAX)
+    assert not payout.is_held
+
+
+def test_a_mere_suspect_holds_no_step() -> None:
+    process = Process()
+    process.isolation.is_outcome_at_risk = lambda: True
+    assert (Suspect(process).state, Payout(process).is_held) == (ALONE, False)

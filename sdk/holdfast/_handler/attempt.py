@@ -94,6 +94,7 @@ _START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CON
 _EXCLUSIVE = HandlerType.EXCLUSIVE
 _STEP_ACK, _CALLEE_ID = MessageType.PROPOSE_RUN_COMPLETION_ACK, MessageType.CALL_INVOCATION_ID_COMPLETION
 SHUTTING_DOWN = "this endpoint is shutting down"
+NO_PLACE = "its steps wait for a thread or a limit"
 KNOWN_ENTRIES_MAX = 10_000_000
 SUSPEND_GRACE_MS = 5_000
 """After a request to suspend, an attempt that waits only for its steps' results to be recorded may continue for this
@@ -410,6 +411,10 @@ class Attempt:
         """The steps that run or are about to."""
         return [] if self._steps is None else list(self._steps.executing)
 
+    @property
+    def risks_unknown_outcome(self) -> bool:
+        return self._steps is not None and self._steps.risks_unknown_outcome
+
     def supersede(self, session: object) -> None:
         if session is self._environment:
             return  # Within one session, the node ends an attempt itself.
@@ -591,6 +596,8 @@ class Attempt:
             if outcome is not None:
                 self._finish(outcome)
                 return
+            if journal.cancels and self._steps is not None:
+                self._steps.interrupt(journal.cancelled_from, context.new_steps)
             steps: list[Step] = []
             if context.new_steps:
                 if self._is_speculative:
@@ -647,6 +654,8 @@ class Attempt:
             is_acknowledged = self._opening is not None and self._opening.features >= ACK_FEATURES
             results = journal.proposed if is_acknowledged else None
             self._steps = AttemptSteps(self, executor, self._invocation, journal.command_bytes_max, results)
+            if self._opening is not None and self._opening.request_response:
+                self._steps.postpones = self._opening.features >= HAND_BACK_FEATURES
         return self._steps
 
     def _adopt_steps(self, context: HandlerContext, outcome: Outcome | None) -> bool:
@@ -860,7 +869,10 @@ class Attempt:
                 return
             if environment.steps.is_draining and self._steps is not None and not self._steps.passes_barrier():
                 return  # Elsewhere, retries that begin meanwhile could put the suspension off for ever.
-            if not (self._steps is not None and self._steps.has_withheld and self.hand_back(SHUTTING_DOWN)):
+            if self._steps is not None and self._steps.has_postponed and not self._awaits_proposal():
+                if not self.hand_back(NO_PLACE):  # No result would resume it after a suspension.
+                    self._give_back(NO_PLACE)
+            elif not (self._steps is not None and self._steps.has_withheld and self.hand_back(SHUTTING_DOWN)):
                 self.suspend()
 
     def _awaits_proposal(self) -> bool:
@@ -891,13 +903,17 @@ class Attempt:
     def queued_steps(self) -> set[int]:
         """The completion ids of the steps that wait in this process."""
         steps = () if self._steps is None else self._steps.executing
-        return {step.completion_id for step in steps if step.phase is QUEUED}
+        held = self._environment.steps.isolation.held
+        return {step.completion_id for step in steps if step.phase is QUEUED or step in held}
 
     def hand_back_continued(self, granted: set[int], reason: str) -> None:
         """Hand back an idle attempt in request-response mode, with the unused permits that came with its request."""
         if self._opening is None or self._opening.features < HAND_BACK_FEATURES or self.is_executing:
             return
         self._release_unused(granted)
+        self._give_back(reason)
+
+    def _give_back(self, reason: str) -> None:
         if self._steps is not None:
             self._steps.release_permits()
         if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.

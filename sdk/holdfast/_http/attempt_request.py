@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from holdfast._handler.attempt import LOADING, PARKED, Attempt
+from holdfast._handler.attempt import LOADING, NO_PLACE, PARKED, Attempt
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.steps.at_most_once import withdrawal_frame
@@ -39,7 +39,6 @@ DEADLINE_MARGIN_SHARE = 0.1
 DEADLINE_MARGIN_SECONDS_MAX = 1.0
 """Steps are stopped this long before the platform's time limit, so that the response can still be delivered."""
 OUT_OF_TIME = "its Lambda function was about to time out"
-NO_PLACE = "its steps wait for a thread or a limit"
 START_SECONDS_MAX = 0.02
 """How long a step whose start came with the request may wait for a thread or an unnamed limit. A crash during that time
 makes its outcome unknown."""

@@ -198,3 +198,35 @@ async def test_until_all_nodes_are_upgraded_each_crash_uses_an_attempt(monkeypat
         await engine.advance(3_600)
         row = row_of(engine, handle.id)
         assert (row.status, row.suspicion, jobs.begun["poison"]) == (Status.PAUSED, None, 2)
+
+
+async def test_a_known_culprit_runs_beside_no_step_that_runs_at_most_once() -> None:
+    jobs, paying, cut_off = Jobs(RetryPolicy(max_attempts=4)), set(), []
+    convert = jobs.convert
+
+    async def pay(number: int) -> None:
+        paying.add(number)
+        try:
+            for _ in range(8 * TICKS):
+                await asyncio.sleep(0)
+        finally:
+            paying.discard(number)
+
+    @jobs.service.handler
+    async def pay_out(ctx: Context, number: int) -> None:
+        await ctx.step(at_most_once=True)(pay, number)
+
+    async def convert_amid_payouts(name: str) -> str:
+        if jobs.begun[name] >= 2:  # The second crash has shown the culprit.
+            payouts.append(await jobs.engine.send(pay_out, len(payouts)))
+            for _ in range(4 * TICKS):
+                await asyncio.sleep(0)
+            cut_off.extend(paying)
+        return await convert(name)
+
+    jobs.convert, payouts = convert_amid_payouts, []
+    async with jobs as engine:
+        assert "crashed" in await engine.call(jobs.run, "poison")
+        for payout in payouts:
+            await payout.result()
+    assert (len(payouts), cut_off) == (2, [])

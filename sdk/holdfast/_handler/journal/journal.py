@@ -116,6 +116,7 @@ class Journal:
         "_recorded",
         "_waiting",
         "cancel_requested",
+        "cancelled_from",
         "cancels",
         "closed",
         "command_bytes_max",
@@ -153,6 +154,8 @@ class Journal:
         """The cancel signal was taken from the queue and is not yet raised in the handler."""
         self.cancels = 0
         """The number of cancel signals delivered."""
+        self.cancelled_from = 0
+        """The first completion id that was allocated after the latest of them, or 0."""
         self._cancel_signal: pb.Notification | None = None  # the latest of them
         self.delivered = 0
         """The number of notifications delivered."""
@@ -241,6 +244,7 @@ class Journal:
         elif notification.signal_id == SIGNAL_CANCEL:
             self.cancel_requested = True
             self.cancels += 1
+            self.cancelled_from = self._next_completion_id
             self._cancel_signal = notification
         else:
             self._create_signals().deliver(notification)

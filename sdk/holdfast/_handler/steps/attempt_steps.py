@@ -8,6 +8,7 @@ the node's permission to run a step under a cluster-wide limit.
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -39,6 +40,7 @@ from holdfast._handler.steps.step import (
     PROPOSED,
     QUEUED,
     RUNNING,
+    STARTED_STEPS,
     Cancellable,
     Step,
 )
@@ -138,6 +140,8 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
+UNINFORMED_WAIT_MS_MAX = 100
+"""In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
 _AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
 _UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
 _WORKING = (QUEUED, AWAITING_START, RUNNING)
@@ -168,7 +172,9 @@ class AttemptSteps:
         "_withdrawn",
         "barrier",
         "executing",
+        "has_postponed",
         "has_withheld",
+        "postpones",
         "progress",
     )  # fmt: skip
 
@@ -203,6 +209,9 @@ class AttemptSteps:
         self._grace: Cancellable | None = None  # ends the wait for steps that a task group has cancelled
         self._withdrawn: tuple[Step, ...] = ()  # cancelled steps whose starts were withdrawn, perhaps not durably
         self.barrier: Barrier | None = None
+        self.postpones = False
+        """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
+        self.has_postponed = False
         self.has_withheld = False
         """Whether steps were left to another process, because this one drains."""
         self.progress: ProgressSender | None = None
@@ -226,6 +235,15 @@ class AttemptSteps:
         return any(not step.is_settled for step in self._proposed) or any(
             step.phase is AWAITING_START or (step.phase is RUNNING and not _awaits_task(step))
             for step in self.executing
+        )
+
+    @property
+    def risks_unknown_outcome(self) -> bool:
+        """Whether a crash would leave the outcome of a step unknown, because it runs at most once."""
+        if self._starting or any(step.policy.at_most_once and not step.is_settled for step in self._proposed):
+            return True
+        return any(
+            step.policy.at_most_once and (step.is_start_allowed or step.phase is RUNNING) for step in self.executing
         )
 
     @property
@@ -332,6 +350,26 @@ class AttemptSteps:
             if step.again:
                 self._owner.retract_items(step)
             self._start(step)
+
+    def interrupt(self, cancelled_from: int, issued: list[Step]) -> None:
+        """Interrupt the coroutines whose waiters a cancellation has ended, and let the ``issued`` steps wait for them.
+
+        Steps from ``cancelled_from`` on are the handler's cleanup. A saga lets its own steps end, to undo them."""
+        unwanted = [
+            step
+            for step in self.executing
+            if step.completion_id < cancelled_from
+            and step.phase is RUNNING
+            and step.is_settled
+            and not step.thread_runs
+            and step.context.get(STARTED_STEPS) is None
+        ]
+        for step in sorted(unwanted, key=_COMPLETION_ID):
+            if not step.is_told_to_stop:
+                step.interrupt()
+        if numbers := frozenset(map(_COMPLETION_ID, unwanted)):
+            for step in issued:
+                step.follow(numbers)
 
     def withhold_unbegun(self) -> None:
         """Leave the steps that have not begun to another process."""
@@ -455,6 +493,8 @@ class AttemptSteps:
 
     def may_begin(self, step: Step) -> bool:
         """Return whether a step that has its thread and permits may begin. One that runs at most once asks the node."""
+        if self.postpones and self._postpone(step):
+            return False
         is_limited = step.retry is not None and step.retry.max_attempts is not None
         if (is_limited or self._owner.turns is not None) and not self._has_turn(step):
             return False
@@ -463,6 +503,18 @@ class AttemptSteps:
         step.await_start()
         self._request_start(step)
         return False
+
+    def _postpone(self, step: Step) -> bool:
+        """Drop a step that has waited so long that its invocation may have been cancelled. Return whether it has."""
+        if step.queued_ms is None or step.policy.at_most_once:  # That one asks the node anyway.
+            return False
+        if self._executor.now_ms() - step.queued_ms <= UNINFORMED_WAIT_MS_MAX:
+            return False
+        self.has_postponed = True
+        step.await_start()
+        assert step.execution is not None, "it is in AWAITING_START"
+        step.execution.refuse_start(NotBegun())
+        return True
 
     def _has_turn(self, step: Step) -> bool:
         """Return whether the step may run, as far as crashes are concerned. If not, it is in AWAITING_START."""
@@ -487,6 +539,8 @@ class AttemptSteps:
     def _request_start(self, step: Step) -> None:
         if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
             self._owner.fail(RetryableError(f"cannot run a step at most once {UNTIL_UPGRADED}"))
+            return
+        if self._executor.isolation.holds_back(step, partial(self._request_start, step)):
             return
         if self._starting is None:
             self._starting = {}
@@ -660,7 +714,8 @@ class AttemptSteps:
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
-        if type(error) is NotBegun or (step.is_told_to_stop and not step.is_settled):
+        is_stopped = step.is_told_to_stop and (not step.is_settled or isinstance(error, CancelledError))
+        if is_stopped or type(error) is NotBegun:
             self._drop(step)
             return
         if type(error) is at_most_once.StartRefused:

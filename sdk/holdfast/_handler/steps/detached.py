@@ -53,6 +53,9 @@ class AttachedAttempt(Protocol):
     @property
     def running_steps(self) -> list[Step]: ...
 
+    @property
+    def risks_unknown_outcome(self) -> bool: ...
+
     def supersede(self, session: object) -> None:
         """End the attempt and detach its steps, unless it came over ``session``, whose node now leads."""
         ...
@@ -104,6 +107,13 @@ class DetachedSteps:
         """Return the steps that run in this process, detached or not."""
         detached = [step for entry in self._entries.values() for step in entry.steps if step.phase is RUNNING]
         return detached + [step for owner in self.owners.values() for step in owner.running_steps]
+
+    def risk_unknown_outcome(self) -> bool:
+        """Return whether a crash of this process would leave the outcome of a step unknown."""
+        detached = (step for entry in self._entries.values() for step in entry.steps if step.phase is not CANCELLED)
+        return any(step.policy.at_most_once for step in detached) or any(
+            owner.risks_unknown_outcome for owner in self.owners.values()
+        )
 
     def has_steps(self, invocation_id: str, created_ms: int) -> bool:
         """Return whether the invocation's next attempt would find steps here. They may not be detached yet."""

@@ -76,7 +76,7 @@ def note_progress() -> None:
 
 
 class NotBegun(Exception):
-    """The outcome of an execution that was dropped before it began, because the handler no longer waits for it."""
+    """The outcome of an execution that was dropped before it began, as when the handler no longer waits for it."""
 
 
 class Facilities(Protocol):
@@ -187,7 +187,7 @@ class Execution:
         else:
             self._reserved = job = Job(self._step.function)
             if self._facilities.threads.reserve(job, self._ask):
-                self._facilities.on_wait(self._step, self._facilities.threads)
+                self._wait_for(self._facilities.threads)
 
     def _ask(self, job: Job | None = None) -> None:
         """Begin now that the step has all that it needs, unless the handler or the holder objects."""
@@ -227,6 +227,14 @@ class Execution:
         if self._task is not None:
             self._task.cancel()
         self._release_thread()
+
+    def interrupt(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _wait_for(self, pool: Pool) -> None:
+        self._step.wait_for_place(self._facilities.now_ms())
+        self._facilities.on_wait(self._step, pool)
 
     def _release_thread(self) -> None:
         job, self._reserved = self._reserved, None
@@ -332,7 +340,7 @@ class GuardedExecution(Execution):
             return await self._prepare_and_run()
         permits = self._facilities.limits.of(limit)
         if permits.is_used_up:
-            self._facilities.on_wait(self._step, permits)
+            self._wait_for(permits)
         acquired_at = await permits.acquire()
         try:
             return await self._prepare_and_run()
@@ -376,7 +384,7 @@ class GuardedExecution(Execution):
         if self._reserved is None:
             self._reserved, is_reserved = Job(self._step.function), asyncio.Event()
             if self._facilities.threads.reserve(self._reserved, lambda _: is_reserved.set()):
-                self._facilities.on_wait(self._step, self._facilities.threads)
+                self._wait_for(self._facilities.threads)
             try:
                 await is_reserved.wait()
             except asyncio.CancelledError:

@@ -55,13 +55,14 @@ class StepExecutor:
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
         self.detached = DetachedSteps(self)
+        self.isolation.is_outcome_at_risk = self.detached.risk_unknown_outcome
         self.on_wait: Callable[[Step, Pool], None] = lambda step, pool: None
         self.on_late: Callable[[Step], None] = lambda step: None
 
     @property
     def waiting(self) -> int:
-        """The number of steps that wait for a thread or for an unnamed limit."""
-        return self.threads.waiting + self.limits.waiting
+        """The number of steps that wait for a thread, an unnamed limit or a culprit."""
+        return self.threads.waiting + self.limits.waiting + len(self.isolation.held)
 
     @property
     def stuck(self) -> str:

@@ -10,6 +10,9 @@ suspect's replay, and then each of its steps, needs a *turn*::
 
 Patience bounds what the loss of a machine costs, since that makes suspects of thousands of healthy invocations. It
 grows with each crash, so a culprit that shared its turn is alone at a later one. Work of others needs no turn.
+
+A culprit will probably end the process again, which would leave the outcomes of at-most-once steps unknown. So its turn
+waits until none of them runs, and further ones are *held* meanwhile and while it runs.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from itertools import count
 from typing import Protocol
 from zlib import crc32
 
-from holdfast._handler.steps.step import Cancellable, Step
+from holdfast._handler.steps.step import AWAITING_START, Cancellable, Step
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame
@@ -38,6 +41,9 @@ CULPRIT_LEVELS = 2
 """A culprit is as patient as a suspect with this many more crashes."""
 CULPRIT_DELAY_MS = 1_000
 """A culprit lets this time pass first, in which the other suspects arrive at a process that has just started."""
+HOLD_MS_MAX = 60_000
+"""How long a culprit holds at-most-once steps while it waits, and again while it runs. It may be innocent, and slow."""
+HOLD_CHECK_MS = 50
 UNCONFIRMED_MS = 10
 """In request-response mode the node can't answer, so a report gets this long to leave the process."""
 
@@ -58,7 +64,7 @@ class Phase(IntEnum):
 class Turn:
     """The right of one replay, or of one execution of a step, to run. Only its own methods change it."""
 
-    __slots__ = ("_begin", "_isolation", "_owner", "_step", "_timer", "number", "phase")
+    __slots__ = ("_begin", "_isolation", "_owner", "_step", "_timer", "holds_until_ms", "is_culprit", "number", "phase")
 
     def __init__(self, isolation: Isolation, owner: AttemptTurns, step: Step | None) -> None:
         self._isolation = isolation
@@ -68,6 +74,13 @@ class Turn:
         self._timer: Cancellable | None = None  # ends WAITING, or ASKING if no answer can come
         self.number = HANDLER_CODE if step is None else step.completion_id
         self.phase = Phase.IDLE
+        self.is_culprit = owner.is_culprit(self.number) and not (step is not None and step.policy.at_most_once)
+        """A blamed step that runs at most once is harmless, because it is not called again."""
+        self.holds_until_ms = 0
+
+    def begin_holding(self) -> None:
+        if self.is_culprit:
+            self.holds_until_ms = self._isolation.clock.now_ms() + HOLD_MS_MAX
 
     def wait(self, begin: Callable[[], None], patience_ms: int) -> None:
         self.phase, self._begin = Phase.WAITING, begin
@@ -121,6 +134,11 @@ class Isolation:
         """Writes the pending frames of all sessions to their connections."""
         self.reported_by_ms = 0
         """An HTTP response can't be flushed, so no request starts its handler before this time; see `accompany`."""
+        self.is_outcome_at_risk: Callable[[], bool] = lambda: False
+        """Returns whether an at-most-once step runs in the process, or has asked to."""
+        self.held: dict[Step, Callable[[], None]] = {}
+        """The at-most-once steps that wait for a culprit, with the function that continues each."""
+        self._is_checking = False
         self._running: set[Turn] = set()
         self._waiting: list[tuple[tuple[int, ...], int, Turn]] = []  # a heap; it skips turns that no longer wait
         self._arrivals = count()
@@ -145,6 +163,7 @@ class Isolation:
         if len(self._running) == 1:
             next(iter(self._running)).report(is_alone=False)
         self._running.add(turn)
+        turn.begin_holding()
         turn.ask(is_alone=len(self._running) == 1)
 
     def remove(self, turn: Turn) -> None:
@@ -166,8 +185,41 @@ class Isolation:
 
     def _admit_next(self) -> None:
         while self._waiting and not self._running:
-            if (turn := heapq.heappop(self._waiting)[2]).phase is Phase.WAITING:
+            turn = self._waiting[0][2]
+            if turn.phase is Phase.WAITING and turn.is_culprit and self.is_outcome_at_risk():
+                if not turn.holds_until_ms:
+                    turn.begin_holding()
+                self._check_later()
+                return
+            heapq.heappop(self._waiting)
+            if turn.phase is Phase.WAITING:
                 self.admit(turn)
+
+    def holds_back(self, step: Step, proceed: Callable[[], None]) -> bool:
+        """Return whether an at-most-once step in AWAITING_START must wait. If so, ``proceed`` is called later."""
+        if not self._has_holder():
+            return False
+        self.held[step] = proceed
+        self._check_later()
+        return True
+
+    def _has_holder(self) -> bool:
+        turns = self._running or [turn for _, _, turn in self._waiting[:1] if turn.phase is Phase.WAITING]
+        return self.keeps_apart and any(turn.holds_until_ms > self.clock.now_ms() for turn in turns)
+
+    def _check_later(self) -> None:
+        """Poll, so that the end of an ordinary step has nothing to report here."""
+        if not self._is_checking:
+            self._is_checking = True
+            self.clock.call_later(HOLD_CHECK_MS, self._check)
+
+    def _check(self) -> None:
+        self._is_checking = False
+        self._admit_next()
+        held, self.held = self.held, {}
+        for step, proceed in held.items():
+            if step.phase is AWAITING_START and not self.holds_back(step, proceed):
+                proceed()
 
 
 class TurnsOwner(Protocol):
@@ -198,6 +250,9 @@ class AttemptTurns:
     @property
     def is_suspect(self) -> bool:
         return bool(self._unproven)
+
+    def is_culprit(self, number: int) -> bool:
+        return number in self._culprits and self.is_suspect
 
     @property
     def is_waiting(self) -> bool:

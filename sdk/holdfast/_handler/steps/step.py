@@ -212,6 +212,10 @@ class StepExecution(Protocol):
         """Finish a step in AWAITING_START with this error."""
         ...
 
+    def interrupt(self) -> None:
+        """Cancel the task of a RUNNING step. Unlike after `cancel`, its outcome is still reported."""
+        ...
+
     def cancel(self) -> None: ...
 
 
@@ -259,6 +263,7 @@ class Step(msgspec.Struct, eq=False):
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
     is_start_allowed: bool = False  # with `start_token`: the node has accepted it, in this attempt
 
+    queued_ms: int | None = None  # when this execution began to wait for a thread or an unnamed limit, if it had to
     turn: StepTurn | None = None  # until its next execution ends, if a crash could be blamed on it
 
     failures: int = 0  # number of failed executions so far
@@ -266,7 +271,7 @@ class Step(msgspec.Struct, eq=False):
     started_ms: int = 0  # when it first began or failed in this attempt, on the executor's clock
     requested_ms: int | None = None  # the delay that its last failure has asked for
     is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
-    is_told_to_stop: bool = False  # `step_cancelled` has said yes, so its result may be partial
+    is_told_to_stop: bool = False  # it was interrupted, or `step_cancelled` has said yes; its result may be partial
     is_in_doubt: bool = False  # detached from a request, whose loss may mean that the invocation was killed
 
     @property
@@ -348,7 +353,7 @@ class Step(msgspec.Struct, eq=False):
 
     def end_back_off(self) -> None:
         self._enter(ISSUED)
-        self.retry_timer, self.error = None, b""
+        self.retry_timer, self.error, self.queued_ms = None, b"", None
 
     def cancel(self) -> None:
         """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""
@@ -392,6 +397,20 @@ class Step(msgspec.Struct, eq=False):
         """Record that `step_cancelled` says yes, unless the step is wanted again. This is called in its thread."""
         with _TELLING:
             self.is_told_to_stop |= self.is_settled or self.is_in_doubt
+
+    def interrupt(self) -> None:
+        """Raise CancelledError in a RUNNING coroutine, for which the handler no longer waits."""
+        assert self.execution is not None, "it is RUNNING"
+        self.is_told_to_stop = True
+        self.execution.interrupt()
+
+    def follow(self, others: frozenset[int]) -> None:
+        """Start only when the steps with these completion ids have ended."""
+        self.after |= others
+
+    def wait_for_place(self, now_ms: int) -> None:
+        if self.queued_ms is None:
+            self.queued_ms = now_ms
 
     def doubt(self) -> None:
         self.is_in_doubt = True

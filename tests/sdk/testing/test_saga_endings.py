@@ -17,6 +17,7 @@ from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.rules import FUTURE_RULES, TASK_RULES
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast.testing import Engine, HandlerFailed
+from tests.waiting import eventually
 
 shop = Service("shop")
 world: list[str] = []
@@ -30,6 +31,7 @@ def reset_world() -> Iterator[None]:
     bank_answers.clear()
     yield
     bank_answers.set()
+    eventually(lambda: "asked" not in world or "charge" in world, "the thread of the charge has ended")
 
 
 async def do(what: str) -> None:

@@ -7,6 +7,7 @@ Lambda's Invoke. ASGI servers take `asgi_app`.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import logging
 import os
@@ -22,12 +23,13 @@ from tests.system.effects.programs import Call, Sleep, Stages, Step, Stumble
 
 THREADS = int(os.environ.get("THREADS", "4"))
 LIMITS = {"": None, "process": Limit(2), "cluster": Limit(6, "effects")}
+EXECUTIONS = itertools.count(1)
 
 effects = Service("effects")
 
 
-def note(what: str, step: Step | None = None) -> None:
-    event = ledger.Event(what, "" if step is None else step.name)
+def note(what: str, step: Step | None = None, execution: int = 0) -> None:
+    event = ledger.Event(what, "" if step is None else step.name, execution=execution)
     if step is not None and what in ("reached", "began"):
         event.at_most_once, event.timeout, event.max_attempts = step.at_most_once, step.timeout, step.max_attempts
     ledger.write(os.environ["LEDGER"], event)
@@ -35,16 +37,17 @@ def note(what: str, step: Step | None = None) -> None:
 
 @contextmanager
 def execution(step: Step) -> Iterator[None]:
-    note("began", step)
+    number = next(EXECUTIONS)
+    note("began", step, number)
     yield
     if step.failures:
         failed = Path(os.environ["LEDGER"]).with_name("failed-" + step.name.replace("/", "-"))
         with failed.open("a") as file:
             if file.tell() < step.failures:
                 file.write("x")
-                note("raised", step)
+                note("raised", step, number)
                 raise ConnectionError("the provider is down")
-    note("returned", step)
+    note("returned", step, number)
 
 
 def blocking(step: Step) -> None:

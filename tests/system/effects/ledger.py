@@ -32,6 +32,7 @@ class Event(msgspec.Struct, omit_defaults=True):
     pid: int = msgspec.field(default_factory=lambda: os.getpid())
     at: float = msgspec.field(default_factory=lambda: time.monotonic())
     until: float = 0.0
+    execution: int = 0  # Its number in the process. A thread that has timed out may end after its retry has begun.
     at_most_once: bool = False
     timeout: float | None = None
     max_attempts: int | None = None
@@ -73,7 +74,8 @@ def _broken_rules(own: list[Event], faults: list[Event]) -> Iterator[str]:
         )
 
     def has_failed(began: Event, before: float) -> bool:
-        later = [event for event in all_of("returned", "raised") if event.pid == began.pid and event.at >= began.at]
+        ends = [event for event in all_of("returned", "raised") if event.at >= began.at]
+        later = [event for event in ends if (event.pid, event.execution) == (began.pid, began.execution)]
         ended_at = min(later[0].at, before) if later else before
         # A step's clock starts a moment before it writes its line.
         has_timed_out = began.timeout is not None and ended_at - began.at >= began.timeout / 2

@@ -56,3 +56,8 @@ def test_a_history_that_the_faults_explain_is_accepted(history, options):
 def test_each_rule_can_be_broken(history, options, rule):
     (found,) = judge(history, **options)
     assert rule in found
+
+
+def test_the_end_of_a_thread_that_has_timed_out_is_not_taken_for_the_end_of_its_retry():
+    history = [("began", 0, 1), ("began", 1.4, 2), ("returned", 1.5, 1), ("returned", 2.9, 2), ("began", 3, 3)]
+    assert violations([Event(what, "pay", 1, at, execution=number, timeout=0.5) for what, at, number in history]) == []

@@ -137,3 +137,12 @@ async def test_large_read_pauses_reading_for_one_loop_iteration():
     assert not transport.resume_reading.called
     await asyncio.sleep(0)
     assert transport.resume_reading.called
+
+
+async def test_nothing_is_written_after_an_abort():
+    protocol, transport = Http2Protocol(), Mock(**{"is_closing.return_value": False})
+    protocol.connection_made(transport)
+    transport.write.reset_mock()
+    protocol.abort("the peer does not read")
+    protocol.flush()
+    transport.write.assert_not_called()

@@ -134,8 +134,9 @@ class Http2Protocol(asyncio.Protocol):
     def abort(self, message: str) -> None:
         """Close the connection without flushing, for a peer that does not read."""
         self.connection.close(message)
-        if self._transport is not None:
-            self._transport.abort()
+        transport, self._transport = self._transport, None  # uvloop's does not count as closing after an abort.
+        if transport is not None:
+            transport.abort()
 
     # ------------------------------------------------------------ keepalive
 

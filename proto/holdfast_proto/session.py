@@ -266,6 +266,8 @@ class SessionStream(Flow):
         self.user = _CLOSED_USER
         self._backlog = None
         self.backlog_bytes = 0
+        if self._announced:
+            self._session.peer_is_full = False
         self._session.forget(self, self._outstanding - self._consumed)
         self._outstanding = self._consumed = 0
 
@@ -362,6 +364,10 @@ class Session(Flow):
         """Likewise for Waiting."""
         self.peer_capacity: ep.Capacity | None = None
         """At a node: what the app has last reported."""
+        self.peer_is_full = False
+        """At a node: whether that report has no free capacity, and no stream has ended since."""
+        self.is_stalled = False
+        """Whether the peer has missed its heartbeats. The session's owner sets this."""
         self.piece_bytes_max = PIECE_BYTES_MAX
         self.streams: dict[int, SessionStream] = {}
         self.last_id = 0
@@ -617,6 +623,7 @@ class Session(Flow):
                     self.on_waiting(ep.Waiting.FromString(body))
                 elif code == MessageType.CAPACITY:
                     self.peer_capacity = ep.Capacity.FromString(body)
+                    self.peer_is_full = not self.peer_capacity.free
                 else:
                     self.on_unexpected_frames(f"a frame of type 0x{code:04x} on stream 0, which does not carry it")
         except (MalformedFrame, DecodeError) as error:

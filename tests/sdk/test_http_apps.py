@@ -302,3 +302,10 @@ async def test_a_step_that_has_waited_is_left_to_a_request_that_would_know_of_a_
     await asyncio.gather(*others)
     await app.close()
     assert (sent, list(split_frames(request.body))[-1][0]) == (["first"], last)
+
+
+def test_variables_that_only_serve_can_follow_are_named_in_a_warning(monkeypatch, caplog) -> None:
+    monkeypatch.setenv("HOLDFAST_CALLS_MAX", "1")
+    monkeypatch.setenv("HOLDFAST_HEALTH_FILE", "health")
+    asgi.app([box], log_level=None)
+    assert "HOLDFAST_CALLS_MAX, HOLDFAST_HEALTH_FILE" in caplog.text

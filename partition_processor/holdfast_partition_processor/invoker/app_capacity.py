@@ -1,7 +1,7 @@
 """Keeps attempts on the node while their app is full. All partitions that the node leads share this object.
 
-Attempts are sent without asking until an app hands one back. From then on its handler has a *gate* at that address,
-where its lanes wait until they are empty::
+Attempts are sent without asking until an app hands one back, reports that it is full, or falls silent. From then on the
+handler has a *gate* at that address, where its lanes wait until they are empty::
 
     node                                    each process of the app
     Waiting(handler) ─────────────────────▶ remembers the node, and serves the waiting ones in turn

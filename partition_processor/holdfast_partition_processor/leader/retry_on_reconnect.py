@@ -17,6 +17,7 @@ from itertools import islice
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
+from holdfast_partition_processor.invoker.attempt import place_of
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.leader.mover import has_same_shape, is_pinned
@@ -43,7 +44,9 @@ class RetryOnReconnect:
         self._processor = processor
         self._catalog = catalog
         self._endpoints = endpoints
-        self._waiting: dict[str, dict[bytes, None]] = {}  # Invocation ids by endpoint address, in order.
+        self._waiting: dict[
+            str, dict[bytes, tuple[int, int]]
+        ] = {}  # By endpoint address and id, the rank in the queue.
         self._closed = False
 
     def add(self, row: Invocation) -> None:
@@ -54,11 +57,11 @@ class RetryOnReconnect:
         if (successor := self._successor(resolved)) is not None:
             asyncio.get_running_loop().call_soon(self._move, row, successor)
         address = resolved.deployment.address
-        waiting = self._waiting.get(address)
+        waiting, place = self._waiting.get(address), place_of(row)
         if waiting is not None:
-            waiting[row.id] = None
+            waiting[row.id] = (place.priority, place.ready_ms)
             return
-        self._waiting[address] = {row.id: None}
+        self._waiting[address] = {row.id: (place.priority, place.ready_ms)}
         self._endpoints.when_up(resolved.deployment, partial(self._on_reachable, address))
 
     def drop(self, invocation_id: bytes) -> None:
@@ -75,7 +78,8 @@ class RetryOnReconnect:
         self._waiting.clear()
 
     def _on_reachable(self, address: str) -> None:
-        self._wake(self._waiting.pop(address, {}))
+        ranks = self._waiting.pop(address, {})
+        self._wake(dict.fromkeys(sorted(ranks, key=ranks.__getitem__)))
 
     def _wake(self, waiting: dict[bytes, None]) -> None:
         """Fire the retry timers of a batch of these invocations, and schedule the next batch."""

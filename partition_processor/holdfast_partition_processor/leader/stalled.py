@@ -64,7 +64,7 @@ class HandlerStalls:
                     or row.next_retry_ms - row.status_ms >= PERSISTENT_BACK_OFF_MS
                 )
                 group = self.failing_persistently if long or was_long else self.failing
-            group[row.id] = since_ms or row.status_ms
+            group[row.id] = since_ms or row.ready_ms
 
 
 class StalledInvocations:

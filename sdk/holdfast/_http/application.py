@@ -41,7 +41,7 @@ from holdfast._http.messages import (
     response_body,
     response_start,
 )
-from holdfast._process.options import concurrency_option
+from holdfast._process.options import concurrency_option, process_variables
 from holdfast._schedule_inputs import with_encoded_inputs, with_stored_inputs
 from holdfast._sdk_logger import SdkLogger
 from holdfast.codec import Codec
@@ -94,6 +94,11 @@ class Application:
         self._codec = codec
         self._bidirectional = bidirectional
         self._concurrency = concurrency_option(concurrency, os.environ)
+        if unused := process_variables(os.environ):  # They are not refused, since a worker may share the environment.
+            logger.warning(
+                "%s: no effect on an app that is served over HTTP; use the options of its server, and probe /health",
+                ", ".join(unused),
+            )
         if handler_threads is None:
             handler_threads = max(HANDLER_THREADS_MAX, self._concurrency or 0)
         if step_threads is None:

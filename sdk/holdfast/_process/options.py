@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from holdfast._process import health
 from holdfast.errors import DefinitionError
 from holdfast_proto import text
 from holdfast_proto.quantity import BadQuantity, parse_size, plain_digits
@@ -39,6 +40,12 @@ def process_options(
     if count is not None and count > PROCESSES_MAX:
         raise DefinitionError(f"processes (HOLDFAST_PROCESSES) is {count}, and the limit is {PROCESSES_MAX}")
     return ProcessOptions(count, _size(*chosen(memory_max, "memory_max")), _count(*chosen(calls_max, "calls_max")))
+
+
+def process_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the variables that are set, among those that only `serve` follows."""
+    names = ("HOLDFAST_PROCESSES", "HOLDFAST_MEMORY_MAX", "HOLDFAST_CALLS_MAX", health.VARIABLE)
+    return [name for name in names if text.strip_input(environment.get(name, ""))]
 
 
 def concurrency_option(concurrency: int | None, environment: Mapping[str, str]) -> int | None:

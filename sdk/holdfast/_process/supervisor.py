@@ -38,6 +38,8 @@ ASKS_TO_RETIRE = "asks to retire"
 MAY_RETIRE = b"r"
 READY_SECONDS_MAX = 5 * REPORT_SECONDS
 """A process that has been silent for longer takes no work, whatever it last reported."""
+HUNG_SECONDS = 2 * SILENT_SECONDS_MAX
+"""A process that is silent for this long fails the liveness probe."""
 RESTART_PAUSE_SECONDS = 0.5
 EXIT_SECONDS_MAX = 15.0
 """How long a process may take beyond its shutdown deadline, to tell the nodes and to close its resources."""
@@ -108,10 +110,8 @@ class Supervisor:
         return self._status is None and serving < self._count and len(self._children) < 2 * self._count
 
     def _log_problem(self) -> None:
-        problem = ""
-        if hung := [str(child.process.pid) for child in self._silent_for(SILENT_SECONDS_MAX)]:
-            problem = f"the event loop of worker process {', '.join(hung)} has not run for {SILENT_SECONDS_MAX:g} s"
-        elif self._status is None and self._draining > self._count:
+        problem = self._describe_hung(SILENT_SECONDS_MAX)
+        if not problem and self._status is None and self._draining > self._count:
             problem = (
                 "a worker process has passed memory_max and is not replaced yet, because too many others that have "
                 "passed a limit still run steps; new work waits until one of them exits"
@@ -119,6 +119,10 @@ class Supervisor:
         if problem and problem != self._problem:
             logger.warning("%s", problem)
         self._problem = problem
+
+    def _describe_hung(self, seconds: float) -> str:
+        pids = ", ".join(str(child.process.pid) for child in self._silent_for(seconds))
+        return pids and f"the event loop of worker process {pids} has not run for {seconds:g} s"
 
     def _silent_for(self, seconds: float) -> list[_Child]:
         since = asyncio.get_running_loop().time() - seconds
@@ -151,9 +155,8 @@ class Supervisor:
         # The end of the socket does not mean much: a pool that the process has forked may hold it open.
         reading = asyncio.create_task(self._read_reports(child, reader))
         status = await child.process.wait()
-        if status != 0:
-            with contextlib.suppress(ProcessLookupError, PermissionError):  # It has left no process behind.
-                os.killpg(child.process.pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # It has left no process behind.
+            os.killpg(child.process.pid, signal.SIGKILL)
         await asyncio.wait((reading,), timeout=0.1)  # Its last report may not have been read yet.
         reading.cancel()
         child.socket.close()
@@ -220,16 +223,19 @@ class Supervisor:
             self._changed.set()
 
     def _report_health(self) -> None:
-        """Report for all processes. The file grows old while one of them is hung, so the platform replaces them."""
-        if self._health_file is None or self._silent_for(SILENT_SECONDS_MAX):
+        """Report for all processes. One that is hung fails the liveness probe, so the platform replaces them.
+
+        It is not killed here, because it may be running a step that holds the GIL."""
+        if self._health_file is None:
             return
+        hung = self._describe_hung(HUNG_SECONDS)
         silent = self._silent_for(READY_SECONDS_MAX)
         if self._status is not None or 0 < self._draining == len(self._children):
-            self._health_file.report(Health.DRAINING)
+            self._health_file.report(Health.DRAINING, hung)
         elif any(child.health is Health.READY and child not in silent for child in self._children):
-            self._health_file.report(Health.READY)
+            self._health_file.report(Health.READY, hung)
         else:
-            self._health_file.report(Health.CONNECTING)
+            self._health_file.report(Health.CONNECTING, hung)
 
 
 class SupervisorLink:

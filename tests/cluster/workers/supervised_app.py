@@ -41,6 +41,11 @@ async def crash(ctx: Context, directory: str) -> None:
     await ctx.run(start_program_and_crash, directory)
 
 
+@service.handler
+async def run_program(ctx: Context, directory: str) -> None:
+    await ctx.run(lambda: subprocess.call(["sh", "-c", "echo $$ > orphan; exec sleep 100"], cwd=directory))
+
+
 if __name__ == "__main__":
     if "HOLDFAST_SUPERVISOR_SOCKET" in os.environ and "FAILS_AGAIN" in os.environ:
         raise SystemExit("the address is in use")

@@ -6,14 +6,14 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
 from examples.demo.processes import ROOT, Process, free_ports
 from holdfast import DefinitionError
 from holdfast.__main__ import main
-from holdfast._process.health import SILENT_SECONDS_MAX
+from holdfast._process.health import SILENT_SECONDS_MAX, Health, HealthFile, find_problem
 from holdfast._process.options import ProcessOptions, process_options
 from tests.cluster.workers.helpers import listed
 from tests.waiting import eventually
@@ -129,6 +129,15 @@ def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_pat
     assert has_exited(int((tmp_path / "orphan").read_text()))
 
 
+@pytest.mark.slow
+def test_the_program_of_a_step_does_not_outlive_the_shutdown_deadline(real, key, start, tmp_path):
+    supervisor, orphan = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1"), tmp_path / "orphan"
+    assert real.client().request("POST", f"/s{key}/run_program/send", str(tmp_path)).status == 202
+    eventually(lambda: orphan.exists() and orphan.read_text(), "the program runs")
+    supervisor.end(signal.SIGTERM)
+    eventually(lambda: has_exited(int(orphan.read_text())), "the program has ended")
+
+
 @pytest.mark.slow(20)
 def test_a_hung_process_is_killed_after_the_shutdown_deadline(real, key, start):
     supervisor = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1")
@@ -177,9 +186,19 @@ def test_a_worker_without_a_node_is_alive_but_not_ready(environment, tmp_path):
         assert (main(["health"]), main(["health", "--ready"])) == (0, 1)
     finally:
         worker.kill()
-    long_ago = time.time() - SILENT_SECONDS_MAX - 1
-    os.utime(tmp_path / "health", (long_ago, long_ago))
-    assert main(["health"]) == 1
+    assert main(["health"]) == 1, "its file is still fresh"
+
+
+def test_the_probe_fails_for_an_app_that_is_silent_or_has_a_hung_process(tmp_path):
+    path = tmp_path / "health"
+    with closing(HealthFile(path)) as file:
+        file.report(Health.READY)
+        assert (find_problem(path, False), find_problem(path, True)) == (None, None)
+        file.report(Health.READY, "process 7 is hung")
+        assert (find_problem(path, False), find_problem(path, True)) == ("process 7 is hung", None)
+        long_ago = time.time() - SILENT_SECONDS_MAX - 1
+        os.utime(path, (long_ago, long_ago))
+        assert "has not reported" in find_problem(path, True)
 
 
 def test_the_probe_needs_its_variable(monkeypatch, capsys):

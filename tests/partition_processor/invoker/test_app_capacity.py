@@ -204,3 +204,46 @@ async def test_a_throttled_request_keeps_its_place_and_is_no_failure(http_bench)
     await until(lambda: len(bench.server.requests) >= 2 and bench.invoker.queued)
     assert "throttled" in bench.invoker.app_lacks(bench.invoker.attempt(invocation))
     assert bench.host.submitted == []
+
+
+@pytest.mark.parametrize("sign", ["it reports no free capacity", "it is silent"])
+async def test_a_process_that_may_be_frozen_gets_attempts_only_by_invitation(site, sign):
+    (frozen,) = site.processes
+    if sign == "it is silent":
+        frozen.node.is_stalled = True
+    else:
+        frozen.put(0, frame(M.CAPACITY, ep.Capacity(total=2, free=0)))
+        frozen.exchange()
+    ids = site.start_many(3)
+    await asyncio.sleep(0)
+    frozen.exchange()
+    assert (frozen.opened, site.invoker.queued) == ([], 3)
+    site.processes.append(healthy := Process())
+    await until(lambda: (healthy.exchange(), healthy.waiting)[1])
+    assert healthy.invite(3) == ids
+
+
+async def test_a_report_of_no_free_capacity_holds_only_until_an_attempt_ends(site):
+    (app,) = site.processes
+    site.start_many(1)
+    app.put(0, frame(M.CAPACITY, ep.Capacity(total=1, free=0)))
+    app.exchange()
+    app.opened.pop()[1].finish(b"", frame(M.ERROR, pb.ErrorMessage(code=500)))
+    app.exchange()
+    site.start_many(1)
+    app.exchange()
+    assert len(app.opened) == 1
+
+
+async def test_a_call_keeps_its_age_and_place_through_attempts_that_reached_no_app(site):
+    (app,) = site.processes
+    site.start(replace(site.row(), status_ms=5_000), INPUT)
+    await app.hand_back()
+    ids = [
+        site.start(
+            replace(site.row(), attempt=3, retry_count=2, unreached=2, last_progress_ms=at, status_ms=retried), INPUT
+        )
+        for at, retried in ((3_000, 8_000), (2_000, 9_000))
+    ]
+    assert [lane.oldest_ms for lane in site.invoker.queue_readings()] == [2_000]
+    assert app.invite(2) == ids[::-1]

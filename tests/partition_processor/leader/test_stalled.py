@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from holdfast_cluster.admin.deployments.queues import local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.leader.leadership import LeaderDuties
@@ -13,6 +18,7 @@ from holdfast_partition_processor.model.command import (
     Failure,
     Handler,
     HandlerType,
+    HttpEndpoint,
     Pause,
     PayloadRule,
     Retry,
@@ -20,6 +26,7 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
     TimerFired,
 )
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.model.tables import sortable_id
 from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, loop_iterations, output
@@ -37,7 +44,7 @@ class Watched(Fixture):
         services = (Service("greeter", ServiceType.SERVICE, (handler,)),)
         deployment = Deployment("dp_1", ADDRESS, 0, "", 1, 7, services)
         self.sessions = getattr(self, "sessions", None) or Sessions()
-        catalog = Catalog.of([deployment])
+        self.deployment, catalog = deployment, Catalog.of([deployment])
 
         def stalled(processor):
             reconnects = RetryOnReconnect(processor, lambda: catalog, self.sessions)
@@ -170,3 +177,26 @@ async def test_a_delay_that_the_endpoint_asked_for_is_not_cut_short_by_a_reconne
     f.sessions.up()
     await f.commit()
     assert f.fired() == []
+
+
+async def test_a_reconnection_retries_by_priority_and_then_the_oldest():
+    f = Watched()
+    f.log.run()
+    for number, priority in enumerate((4, 4, 2)):
+        f.now_ms += 1_000
+        await submit(f, replace(invoke(number), flow=Flow(priority=priority)))
+    await submit(f, *(failed(number, 1, Retry(60_000), reached=False) for number in (1, 0, 2)))
+    f.sessions.up()
+    await f.commit()
+    assert [command.timer[1:25] for command in f.fired()] == [invocation_id(number) for number in (2, 0, 1)]
+
+
+async def test_the_queue_of_an_http_app_that_is_down_has_its_length_and_age():
+    f = Watched()
+    f.log.run()
+    await submit(f, invoke(1), invoke(2))
+    f.now_ms += 18_000
+    await submit(f, *(failed(number, 1, Retry(60_000), reached=False) for number in (1, 2)))
+    catalog = Catalog.of([replace(f.deployment, http=HttpEndpoint())])
+    (queue,) = local_queues(SimpleNamespace(catalog=catalog, invokers={}, stalled={0: f.stalled}))
+    assert (queue.length, queue.oldest_at_ms) == (2, f.processor.invocation(invocation_id(1)).created_ms)

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.invoker.attempt import WAITING
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
@@ -15,6 +16,7 @@ from holdfast_proto.workers import version_at
 
 NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
 NO_PROCESS = "no process of its app is connected"
+NOT_REACHED = "its app can't be reached, or declines requests"
 
 
 class QueueingNode(Protocol):
@@ -51,20 +53,35 @@ def _without_process(node: QueueingNode) -> Iterator[pb.Queue]:
     """Yield the invocations that back off while their service's latest deployment has no process.
 
     The invoker does not hold them, but an autoscaler must see them to start the first worker."""
-    for stalled in node.stalled.values():
+    for number, stalled in node.stalled.items():
         for (name, _), stalls in stalled.handlers.items():
             service = node.catalog.services.get(name)
-            if service is None or not stalls.unreachable or service.deployment.http is not None:
+            if service is None or not stalls.unreachable:
                 continue
-            if not node.sessions.processes_at(service.deployment.address):
+            if service.deployment.http is not None:
+                since, reason = _without_attempt(stalls.unreachable, node.invokers.get(number)), NOT_REACHED
+            elif not node.sessions.processes_at(service.deployment.address):
+                since, reason = list(stalls.unreachable.values()), NO_PROCESS
+            else:
+                continue
+            if since:
                 yield pb.Queue(
                     service=name,
                     deployment_id=service.deployment.id,
                     version=version_of(service.deployment),
-                    length=len(stalls.unreachable),
-                    oldest_at_ms=min(stalls.unreachable.values()),
-                    reason=NO_PROCESS,
+                    length=len(since),
+                    oldest_at_ms=min(since),
+                    reason=reason,
                 )
+
+
+def _without_attempt(since_ms: Mapping[bytes, int], invoker: Invoker | None) -> list[int]:
+    """Return the times of the invocations that have no attempt yet, or one that still waits for a connection."""
+    return [
+        at_ms
+        for invocation_id, at_ms in since_ms.items()
+        if invoker is None or (attempt := invoker.attempt(invocation_id)) is None or attempt.phase is WAITING
+    ]
 
 
 def merged_queues(parts: Iterable[pb.Queue]) -> list[pb.Queue]:

@@ -109,8 +109,11 @@ def _causes(
             return
     if app_lacks:
         remedy = "it starts when the app has capacity; start more workers, or raise their concurrency or threads"
-        yield Cause(f"it is queued, because its app is full: {app_lacks}", row.status_ms, remedy)
+        yield Cause(f"it is queued, because its app is full: {app_lacks}", row.ready_ms, remedy)
         return
+    if attempt is not None and (session := attempt.session) is not None and session.is_stalled:
+        remedy = "it goes on when the worker responds, or elsewhere when its session ends; stop the worker to end it"
+        yield Cause("its worker does not respond: it is frozen, cut off, or held up by a step", row.status_ms, remedy)
     yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
 
 

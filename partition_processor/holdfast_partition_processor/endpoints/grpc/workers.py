@@ -39,7 +39,7 @@ ABSENCE_TICK_SECONDS = 0.25
 EARLIER_WORKERS = ""
 """Stands for the workers that this node had before it started, whose names it does not know."""
 STALLED_TICKS = 3
-"""A worker that is silent for this many heartbeat intervals gets attempts only if no other worker can take them.
+"""A worker that is silent for this many heartbeat intervals gets only the attempts that it invites.
 Silence is counted in ticks of a timer, so that a stall of this node is not blamed on its workers.
 """
 LOST_TICKS = 20
@@ -74,12 +74,12 @@ class WorkerSession:
 
     @property
     def is_stalled(self) -> bool:
-        return self._silent_ticks >= STALLED_TICKS
+        return self.mux.is_stalled
 
     def receive(self, message: bytes) -> None:
         if self.ended is not None:
             return
-        self._silent_ticks = 0
+        self._silent_ticks, self.mux.is_stalled = 0, False
         was_ready = self.mux.ready
         try:
             self.mux.receive(message)
@@ -119,6 +119,7 @@ class WorkerSession:
     def _tick(self) -> None:
         self._ticks += 1
         self._silent_ticks += 1
+        self.mux.is_stalled = self._silent_ticks >= STALLED_TICKS
         self.mux.count_silence(HEARTBEAT_SECONDS)
         if self._silent_ticks >= LOST_TICKS and not self.mux.may_be_silent:
             self.end(f"it was silent for {self._silent_ticks * HEARTBEAT_SECONDS:g} s", logging.WARNING)
@@ -329,7 +330,7 @@ class WorkerPool:
             if session.mux.has_capacity:
                 load = (
                     session.is_stalled or session.mux.is_held_up,
-                    bool(session.mux.announced),
+                    bool(session.mux.announced) or session.mux.peer_is_full,
                     len(session.mux.streams) + session.mux.violations,
                 )
                 if best is None or load < lowest:

@@ -22,19 +22,19 @@ from holdfast_proto import protocol_pb2 as pb
 class ScheduleCreator:
     """Retries creating a schedule until it exists. Implements `Waiter`."""
 
-    def __init__(self, tick: Tick, partitions: int, cluster: Cluster, time: VirtualTime, now_ms: int) -> None:
+    def __init__(self, tick: Tick, partitions: int, cluster: Cluster, time: VirtualTime) -> None:
         self.done = False
         spec = ScheduleSpec(
             name=f"tick{tick.number}",
             target=target_of(tick.key),
             input=pb.InputCommandMessage(value=pb.Value(content=encode_program(tick.program))).SerializeToString(),
             every_ms=tick.every_ms,
-            end_ms=now_ms + tick.lasts_ms,
             overlap=Overlap(tick.overlap),
             missed=Missed(tick.missed),
         )
         self._command = PutSchedule(schedule_id(spec.name), spec, must_be_new=True)
         self._partition = partition_of_id(self._command.id, partitions)
+        self._lasts_ms = tick.lasts_ms
         self._cluster = cluster
         self._time = time
 
@@ -45,8 +45,10 @@ class ScheduleCreator:
             self._time.call_later(RESPONSE_TIMEOUT_SECONDS, self.ask)
 
     def _submit(self, processor: PartitionProcessor) -> None:
+        # The partition's clock may be an hour behind, and an end in true time would then take an hour of runs.
+        spec = replace(self._command.spec, end_ms=processor.clock_ms() + self._lasts_ms)
         try:
-            processor.submit(replace(self._command, request=processor.next_request(self)))
+            processor.submit(replace(self._command, spec=spec, request=processor.next_request(self)))
         except LogError as error:
             self.lost(error)
 

@@ -68,7 +68,7 @@ class Workload:
                 self._move(work)
             case p.Tick():
                 env = self._env
-                creator = ScheduleCreator(work, env.settings.partitions, self, env.time, env.now_ms())
+                creator = ScheduleCreator(work, env.settings.partitions, self, env.time)
                 self.schedules.append(creator)
                 creator.ask()
             case _ as never:

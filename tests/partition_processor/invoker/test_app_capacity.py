@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from holdfast_cluster.admin.deployments.queues import NO_PROCESS, local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.attempt import Phase
@@ -247,3 +248,11 @@ async def test_a_call_keeps_its_age_and_place_through_attempts_that_reached_no_a
     ]
     assert [lane.oldest_ms for lane in site.invoker.queue_readings()] == [2_000]
     assert app.invite(2) == ids[::-1]
+
+
+async def test_attempts_that_wait_for_a_first_process_count_as_queued(site):
+    site.open = site.withdraw = lambda address, user: None
+    site.start_many(2)
+    sessions = SimpleNamespace(processes_at=lambda address: 0)
+    node = SimpleNamespace(invokers={0: site.invoker}, stalled={}, sessions=sessions)
+    assert [(queue.length, queue.reason) for queue in local_queues(node)] == [(2, NO_PROCESS)]

@@ -36,7 +36,7 @@ def version_of(deployment: Deployment) -> str:
 
 
 def local_queues(node: QueueingNode) -> list[pb.Queue]:
-    parts = list(_without_process(node))
+    parts = [*_without_process(node), *_awaiting_process(node)]
     for invoker in node.invokers.values():
         for lane in invoker.queue_readings():
             part = pb.Queue(service=lane.service, length=lane.length, oldest_at_ms=lane.oldest_ms)
@@ -72,6 +72,24 @@ def _without_process(node: QueueingNode) -> Iterator[pb.Queue]:
                     length=len(since),
                     oldest_at_ms=min(since),
                     reason=reason,
+                )
+
+
+def _awaiting_process(node: QueueingNode) -> Iterator[pb.Queue]:
+    """Yield the attempts that wait for a first process before they fail; `_without_process` has their retries."""
+    for invoker in node.invokers.values():
+        for attempt in invoker.awaiting_stream():
+            row, deployment = attempt.invocation, None if attempt.resolved is None else attempt.resolved.deployment
+            if deployment is None or deployment.http is not None or row.retry_count:
+                continue
+            if not node.sessions.processes_at(deployment.address):
+                yield pb.Queue(
+                    service=row.target.service,
+                    deployment_id=deployment.id,
+                    version=version_of(deployment),
+                    length=1,
+                    oldest_at_ms=row.ready_ms,
+                    reason=NO_PROCESS,
                 )
 
 

@@ -26,12 +26,15 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.text import with_address_option
+from holdfast_proto.workers import version_at
 
 logger = logging.getLogger(__name__)
 
 CHECK_SECONDS = 1.0
 OUTAGE_LOGGED_MS_MIN = 3_000
 """An endpoint that is back within this time is not logged."""
+HANDOVER_LOGGED_MS_MIN = 30_000
+"""The same for a replaced version of workers. In every deployment, its invocations wait a while before they move."""
 CONSECUTIVE_FAILURES_MIN = 5
 REASON_CHARACTERS_MAX = 500
 REPEAT_LOG_SECONDS = 60.0
@@ -273,6 +276,8 @@ def _is_recent(since_ms: int) -> bool:
 
 def _is_worth_logging(trouble: pb.Trouble) -> bool:
     """Return whether a trouble is worth logging. An endpoint may be down briefly for a restart."""
-    return (
-        trouble.kind != pb.Trouble.UNREACHABLE or time.time_ns() // 1_000_000 - trouble.since_ms >= OUTAGE_LOGGED_MS_MIN
-    )
+    if trouble.kind != pb.Trouble.UNREACHABLE:
+        return True
+    is_handover = version_at(trouble.address) is not None and not trouble.is_latest
+    lasted_ms = time.time_ns() // 1_000_000 - trouble.since_ms
+    return lasted_ms >= (HANDOVER_LOGGED_MS_MIN if is_handover else OUTAGE_LOGGED_MS_MIN)

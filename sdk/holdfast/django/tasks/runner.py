@@ -25,6 +25,7 @@ from django.db import close_old_connections
 from django.utils import timezone
 
 from holdfast._handler.steps.progress import last_progress, record_progress
+from holdfast._values.json import JSON
 from holdfast._values.wire import format_error
 from holdfast.context import Context
 from holdfast.django.models import TaskRecord
@@ -36,7 +37,7 @@ from holdfast.django.tasks.results import result_of
 from holdfast.errors import Cancelled, RetryableError, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
-from holdfast.serde import JSON, JsonSerde, serde_for
+from holdfast.serde import JsonSerde, serde_for
 from holdfast.service import Service
 from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
@@ -82,7 +83,7 @@ class _InputSerde:
 
     content_type = JSON
 
-    def json_schema(self) -> dict[str, Any]:
+    def json_schema(self) -> dict[str, Any] | None:
         return JsonSerde[TaskRequest](TaskRequest).json_schema()
 
     def serialize(self, value: Progress) -> bytes:

@@ -45,6 +45,31 @@ async def test_a_handler_fails_just_after_its_step_has_sent_something(form, last
         assert (await handle.result(), runs) == ("paid", [1])
 
 
+@pytest.mark.parametrize("is_lost_again", [False, True])
+async def test_an_attempt_fails_in_its_replay_with_the_token_of_a_lost_one(is_lost_again, monkeypatch) -> None:
+    service, runs, answers, attempts, decided = Service("worker"), [], [], [], AttemptSteps.start_decided
+
+    @service.handler
+    async def do(ctx: Context) -> str:
+        attempts.append(1)
+        payment = ctx.step(at_most_once=True)(lambda: runs.append(1) or "paid")
+        if len(attempts) == 2:
+            if is_lost_again:
+                lose_frames(engine)
+            raise ConnectionError("the provider is down")
+        return await payment
+
+    monkeypatch.setattr(AttemptSteps, "start_decided", lambda *args: decided(*args) if answers else answers.append(1))
+    async with Engine([service], replay="never") as engine:
+        handle = await engine.send(do)
+        await until(lambda: answers)
+        await interrupt(engine, "node")
+        await until(lambda: len(attempts) > 1)
+        if is_lost_again:
+            await interrupt(engine, "node")
+        assert (await handle.result(), runs) == ("paid", [1])
+
+
 async def test_a_draining_process_does_not_lose_the_failure_of_a_step() -> None:
     service, runs, go = Service("worker"), [], asyncio.Event()
 

@@ -207,7 +207,7 @@ class AttemptSteps:
         self._starting: dict[int, Step] | None = None  # steps that run at most once, and wait for the node's answer
         self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
         self._grace: Cancellable | None = None  # ends the wait for steps that a task group has cancelled
-        self._withdrawn: tuple[Step, ...] = ()  # cancelled steps whose starts were withdrawn, perhaps not durably
+        self._withdrawn: tuple[Step, ...] = ()  # steps whose starts were withdrawn, perhaps not durably
         self.barrier: Barrier | None = None
         self.postpones = False
         """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
@@ -296,6 +296,8 @@ class AttemptSteps:
             old.end_doubt()
             if old.phase is CANCELLED:
                 new.set_start_token(old.start_token)
+                if new.start_token:  # The step may have to queue again, or this attempt may end before it starts.
+                    self._withdraw_start(new)
             elif old.error and old.failures > new.failures and not new.is_settled:
                 # The report of its last failure was lost; `resume_adopted` repeats it.
                 new.restore_failures(old.failures, self._elapsed_ms(old))
@@ -343,8 +345,6 @@ class AttemptSteps:
             steps = [step for step in steps if not (step.after and self._must_wait(step))]
         self.executing.update(steps)
         for step in steps:
-            if step.start_token:  # It was passed on by a lost attempt, and the step may have to queue again.
-                self._withdraw_start(step)
             if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
             if step.again:
@@ -443,7 +443,6 @@ class AttemptSteps:
         for step in sorted(dropped, key=_COMPLETION_ID):
             if step.start_token:
                 self._withdraw_start(step)
-                self._withdrawn += (step,)
             self._release_permit(step)
         if self._unresumed:
             self.resume_adopted()
@@ -548,6 +547,8 @@ class AttemptSteps:
         self._owner.send_frames([at_most_once.request_frame(step)])
 
     def _withdraw_start(self, step: Step) -> None:
+        if step not in self._withdrawn:
+            self._withdrawn += (step,)
         if self._owner.has_withdrawals:
             self._owner.send_frames([at_most_once.token_withdrawal_frame(step)])
             self._require_barrier()
@@ -573,7 +574,6 @@ class AttemptSteps:
             step.execution.refuse_start(at_most_once.StartRefused())
         elif answer.revocable and self._executor.is_draining and self._owner.is_returnable:
             self._withdraw_start(step)
-            self._withdrawn += (step,)
             self._release_permit(step)
             self._withhold(step)
         else:
@@ -680,7 +680,10 @@ class AttemptSteps:
                 if detach and step.start_token:
                     retained.append(step)  # Only its token is passed on.
         if detach:
-            retained += self._withdrawn
+            for step in self._withdrawn:
+                if step.start_token and step not in self.executing:
+                    self._executor.cancel(step)
+                    retained.append(step)
         if retained:
             self._detached.keep(self._invocation, retained)
         if self.progress is not None:

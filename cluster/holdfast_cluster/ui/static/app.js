@@ -108,7 +108,12 @@ async function show() {
 	const draw = () => {
 		if (me.stopped || !me.page) return;
 		document.title = `${me.page.title} · Holdfast`;
-		const content = data !== undefined ? me.page.view(data) : failed ? problem(failed) : h("p.quiet", { role: "status" }, "Loading…", health.lacksLeaders && ` ${NO_LEADER}, so this may take long.`);
+		const content =
+			data !== undefined
+				? me.page.view(data)
+				: failed
+					? problem(failed)
+					: h("p.quiet", { role: "status" }, "Loading…", health.lacksLeaders && ` ${NO_LEADER}, so this may take long.`);
 		const stale =
 			failed &&
 			data !== undefined &&
@@ -126,16 +131,25 @@ async function show() {
 		error.status === 401
 			? signIn()
 			: health.lacksLeaders && (error.status === 0 || error.status === 503)
-			? empty(NO_LEADER, "This page may need one of them. ", link("cluster", {}, "Cluster"), " shows which nodes are down.")
-			: h(
-					"div.empty",
-					h("strong", error.status === 403 ? "Not allowed" : error.status === 404 || error.status === 410 ? "Not found" : error.status === 0 || error.status === 503 ? "This node is not responding" : "Request failed"),
-					h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
-					error.status === 0 || error.status === 503
-						? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
-						: h("p", link(name, {}, "Back to the list")),
-					h("button", { onclick: load }, "Try again")
-				);
+				? empty(NO_LEADER, "This page may need one of them. ", link("cluster", {}, "Cluster"), " shows which nodes are down.")
+				: h(
+						"div.empty",
+						h(
+							"strong",
+							error.status === 403
+								? "Not allowed"
+								: error.status === 404 || error.status === 410
+									? "Not found"
+									: error.status === 0 || error.status === 503
+										? "This node is not responding"
+										: "Request failed"
+						),
+						h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
+						error.status === 0 || error.status === 503
+							? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
+							: h("p", link(name, {}, "Back to the list")),
+						h("button", { onclick: load }, "Try again")
+					);
 	async function load() {
 		clearTimeout(me.timer);
 		if (me.stopped) return;

@@ -54,7 +54,13 @@ export function problems({ troubles, cluster, stoppedLimits, backup, vacant }, l
 }
 
 const clusterPause = ({ kind, since_ms }) =>
-	item(kind, SHAPES.paused, [h("b", "The cluster is paused"), lasting(since_ms || null)], "No handler starts and no timer fires until it is resumed.", button("cluster", "Cluster"));
+	item(
+		kind,
+		SHAPES.paused,
+		[h("b", "The cluster is paused"), lasting(since_ms || null)],
+		"No handler starts and no timer fires until it is resumed.",
+		button("cluster", "Cluster")
+	);
 
 const vacantVersion = ({ version, deployment, invocations }) =>
 	item(

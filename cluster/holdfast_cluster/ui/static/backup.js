@@ -13,10 +13,25 @@ export default function backup({ load }) {
 		every: 3000,
 		polls: true,
 		load: api.backup,
-		view({ enabled, url, problem, lag_ms, restorable_from_ms: from, restorable_until_ms: until, oldest_snapshot_ms: oldest, verified_ms: verified, verification_failed_ms: failed, groups }) {
+		view({
+			enabled,
+			url,
+			problem,
+			lag_ms,
+			restorable_from_ms: from,
+			restorable_until_ms: until,
+			oldest_snapshot_ms: oldest,
+			verified_ms: verified,
+			verification_failed_ms: failed,
+			groups
+		}) {
 			if (!enabled) return [head("Backup"), empty("This cluster has no backup", richText("Set `backup.url` on every node to turn the continuous backup on."))];
 			return [
-				head("Backup", h("span.grow"), actionButton("operate", "Back up now…", () => flush().then(load))),
+				head(
+					"Backup",
+					h("span.grow"),
+					actionButton("operate", "Back up now…", () => flush().then(load))
+				),
 				problem
 					? h("p.note.bad", icon("warning"), `The backup is failing: ${problem}`)
 					: from

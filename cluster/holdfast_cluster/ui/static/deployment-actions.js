@@ -27,11 +27,7 @@ export function registerDeployment() {
 		...(isHttp(values.address) && { additional_headers: namedValues("Headers", values.headers), use_http_11: values.http1 }),
 		...(isLambda(values.address) && { assume_role_arn: values.role.trim() || null })
 	});
-	const describe = (registration, tense) => [
-		h("p", OUTCOMES[registration.outcome][tense]),
-		servicesOf(registration),
-		notes(registration.info.map(note => note.message))
-	];
+	const describe = (registration, tense) => [h("p", OUTCOMES[registration.outcome][tense]), servicesOf(registration), notes(registration.info.map(note => note.message))];
 	return formDialog({
 		title: "Register a deployment",
 		explanation: "The node connects to the address and discovers its services, so the address must be reachable from the nodes.",

@@ -49,20 +49,30 @@ export default function deployments({ load }) {
 					part(
 						"Workers",
 						workers.silent_nodes.length > 0 && warning(`Workers may be missing, because these nodes did not respond: ${workers.silent_nodes.join(", ")}`),
-						h("ul.cards.wide", versions.map(one => version(one, versionOf(one))))
+						h(
+							"ul.cards.wide",
+							versions.map(one => version(one, versionOf(one)))
+						)
 					)
 			];
 		}
 	};
 
 	function endpoint(deployment) {
-		const { address, endpoint: { state: reachability, failure } } = deployment;
+		const {
+			address,
+			endpoint: { state: reachability, failure }
+		} = deployment;
 		return card(
 			deployment,
 			reachability === "down",
 			[endpointStatus(deployment), h("b", address)],
 			failure && h("p.bad", failure),
-			h("footer.actions", clusterButton("Move…", () => moveDeployment(deployment)), button("Remove…", () => removeDeployment(deployment, address)))
+			h(
+				"footer.actions",
+				clusterButton("Move…", () => moveDeployment(deployment)),
+				button("Remove…", () => removeDeployment(deployment, address))
+			)
 		);
 	}
 
@@ -111,7 +121,11 @@ function card(deployment, isDown, title, ...more) {
 		"li",
 		{ key: id, class: isDown && isNeeded ? "down" : null },
 		h("header", title, h("code.quiet", id)),
-		Object.keys(metadata).length > 0 && h("p", Object.entries(metadata).map(([name, value]) => h("span.tag", `${name} ${value}`))),
+		Object.keys(metadata).length > 0 &&
+			h(
+				"p",
+				Object.entries(metadata).map(([name, value]) => h("span.tag", `${name} ${value}`))
+			),
 		h(
 			"p",
 			services.map((one, n) => [

@@ -215,7 +215,8 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 		h("div", { key: "result", role: "status", label: "Result" }, outcome),
 		h("footer", { key: "close" }, h("button.primary", { onclick: () => box.close() }, "Close"))
 	];
-	const draw = () => h("dialog.dialog", { label: title }, h("form", { onsubmit, onkeydown: ignoreRepetition }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form()));
+	const draw = () =>
+		h("dialog.dialog", { label: title }, h("form", { onsubmit, onkeydown: ignoreRepetition }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form()));
 	const redraw = () => patch(box, draw());
 	const box = draw();
 

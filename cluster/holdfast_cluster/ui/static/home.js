@@ -48,7 +48,17 @@ export default function home({ draw, load }) {
 
 	function activity(history) {
 		const choose = span => ((minutes = span), draw(), load());
-		return h("section", { label: "Activity" }, h("div.row", h("h2", "Activity"), choice("Time", SPANS, span => span === minutes, choose)), charts(history), handlers(history));
+		return h(
+			"section",
+			{ label: "Activity" },
+			h(
+				"div.row",
+				h("h2", "Activity"),
+				choice("Time", SPANS, span => span === minutes, choose)
+			),
+			charts(history),
+			handlers(history)
+		);
 	}
 
 	function charts({ points, step }) {

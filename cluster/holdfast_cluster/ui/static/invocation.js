@@ -29,7 +29,12 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		title: name,
 		every: 1500,
 		async load() {
-			const [[row], first, lines] = await Promise.all([api.invocations(`id = ${api.quote(id)}`), api.journal(id, 0, PART), seesPayloads() ? api.logs(id) : [], seesPayloads() && emitted()]);
+			const [[row], first, lines] = await Promise.all([
+				api.invocations(`id = ${api.quote(id)}`),
+				api.journal(id, 0, PART),
+				seesPayloads() ? api.logs(id) : [],
+				seesPayloads() && emitted()
+			]);
 			if (!row) throw new api.ApiError("invocation not found; a completed invocation is removed after its retention period", 404);
 			const journal = await rest(first),
 				called = journal.journal.filter(entry => entry.entry_type.endsWith("CallInvocationId")).map(entry => entry.detail);
@@ -70,7 +75,17 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				failures(row, journal),
 				row.completed_at && !journal.journal.length
 					? h("p.note", icon("warning"), "The journal has been removed: it is retained for journal_retention after completion.")
-					: timeline({ lanes, createdAt, now, row, scale, gap: journal.gap, rescale: to => ((scale = to), draw()), unfold, restart: row.completed_at && may("operate") && (lane => restart(row, lane)) }),
+					: timeline({
+							lanes,
+							createdAt,
+							now,
+							row,
+							scale,
+							gap: journal.gap,
+							rescale: to => ((scale = to), draw()),
+							unfold,
+							restart: row.completed_at && may("operate") && (lane => restart(row, lane))
+						}),
 				h(
 					"div.pair",
 					body("Input", input?.detail),

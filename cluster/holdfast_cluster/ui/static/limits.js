@@ -47,7 +47,14 @@ export default function limits({ load }) {
 		view({ limits: used, rules, declared, owners, missing }) {
 			// A token that is limited to services may set only the limits that are named after those.
 			const maySet = pattern => coversCluster() || owners.includes(pattern.split("/")[0]);
-			const edit = (label, pattern) => maySet(pattern) && button(label, () => editRule(pattern, rules.find(rule => rule.pattern === pattern)));
+			const edit = (label, pattern) =>
+				maySet(pattern) &&
+				button(label, () =>
+					editRule(
+						pattern,
+						rules.find(rule => rule.pattern === pattern)
+					)
+				);
 			const ruleRow = rule => {
 				const covered = used.filter(one => matches(rule.pattern, one.name));
 				const lifts = rule.at_once == null && !rule.rate;
@@ -65,7 +72,11 @@ export default function limits({ load }) {
 				one.name,
 				[h("b", one.name), one.rule && quiet(" by a rule")],
 				concurrency(one, "unlimited"),
-				[one.rate_used != null && one.rate && quiet(`${number(one.rate_used)} of `), rateText(one), one.paused_until && h("p", state("paused"), ", resumes ", until(one.paused_until))],
+				[
+					one.rate_used != null && one.rate && quiet(`${number(one.rate_used)} of `),
+					rateText(one),
+					one.paused_until && h("p", state("paused"), ", resumes ", until(one.paused_until))
+				],
 				number(one.running),
 				one.waiting ? link(toQueue(one.name), {}, number(one.waiting)) : quiet("0"),
 				one.next_since && ago(one.next_since),
@@ -73,7 +84,11 @@ export default function limits({ load }) {
 			];
 			const declaredRow = one => [one.name, h("b", one.name), concurrency(one, "unlimited"), rateText(one), edit("Set…", one.name.replace(/\{[^/]*/g, "*"))];
 			return [
-				head("Limits", h("span.grow"), button("Add a rule…", () => editRule(), { class: "primary" })),
+				head(
+					"Limits",
+					h("span.grow"),
+					button("Add a rule…", () => editRule(), { class: "primary" })
+				),
 				incomplete({ missing }),
 				!rules.length && !used.length && !declared.length && empty("There are no limits", "Declare one in code: ", h("code", '@service.handler(limit=20, rate="300/m")')),
 				rules.length > 0 && part("Rules", grid(["Pattern", "#Concurrency", "#Rate", "#Running", "#Waiting", "#"], rules.map(ruleRow))),
@@ -95,7 +110,10 @@ async function coverage(pattern) {
 	const { limits: used, missing } = await api.limits();
 	const covered = used.filter(one => matches(pattern, one.name));
 	const usage = `${number(sum(covered, "running"))} running and ${number(sum(covered, "waiting"))} waiting`;
-	return [h("p", covered.length ? `It applies to ${count(covered.length, "limit")} in use, with ${usage}.` : "No limit with this name is in use at present."), incomplete({ missing })];
+	return [
+		h("p", covered.length ? `It applies to ${count(covered.length, "limit")} in use, with ${usage}.` : "No limit with this name is in use at present."),
+		incomplete({ missing })
+	];
 }
 
 function parseRule({ at_once, rate, burst, description }) {

@@ -134,18 +134,20 @@ function one(service, stored, { draw, load }) {
 					"div.pair.objects",
 					part(
 						"State",
-						!seesPayloads() ? hiddenPayloads("State is") : h("textarea.code", {
-							spellcheck: "false",
-							label: "State as JSON",
-							readonly: !may("administer"),
-							rows: Math.min(24, Math.max(6, JSON.stringify(now, null, 2).split("\n").length + 1)),
-							value: text ?? JSON.stringify(now, null, 2),
-							oninput: event => {
-								if (text === null) [base, seen] = [now, version];
-								text = event.target.value;
-								draw();
-							}
-						}),
+						!seesPayloads()
+							? hiddenPayloads("State is")
+							: h("textarea.code", {
+									spellcheck: "false",
+									label: "State as JSON",
+									readonly: !may("administer"),
+									rows: Math.min(24, Math.max(6, JSON.stringify(now, null, 2).split("\n").length + 1)),
+									value: text ?? JSON.stringify(now, null, 2),
+									oninput: event => {
+										if (text === null) [base, seen] = [now, version];
+										text = event.target.value;
+										draw();
+									}
+								}),
 						text === null && may("administer") && h("p.quiet", "Edit the JSON to change the state. The difference is shown before you save."),
 						hasMore && warning(`Only the first ${number(entries.length)} values are shown.`),
 						readOnly.length > 0 &&

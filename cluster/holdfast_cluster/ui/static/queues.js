@@ -15,5 +15,4 @@ const row = queue => [
 	queue.reason
 ];
 
-export const queuesPart = (queues = []) =>
-	queues.length > 0 && part("Queues", grid(["Service", "Version", "#Queued", "#Oldest", "#Free capacity", "Because"], queues.map(row)));
+export const queuesPart = (queues = []) => queues.length > 0 && part("Queues", grid(["Service", "Version", "#Queued", "#Oldest", "#Free capacity", "Because"], queues.map(row)));

@@ -11,8 +11,7 @@ const select = (name, label, value, options) => ({ name, label, value, type: "se
 
 /** Returns the buttons that act on a schedule at once. `load` is called afterwards. */
 export function controlButtons({ name, paused }, load) {
-	const button = (label, verb, describe) =>
-		actionButton("operate", label, () => api.controlSchedule(verb, name).then(describe, failureText).then(toast).then(load));
+	const button = (label, verb, describe) => actionButton("operate", label, () => api.controlSchedule(verb, name).then(describe, failureText).then(toast).then(load));
 	return [
 		button("Run now", "run", ({ outcome }) => (outcome === "waits" ? `The run of ${name} waits for the active one` : `${name} was triggered`)),
 		" ",

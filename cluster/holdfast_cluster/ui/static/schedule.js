@@ -30,16 +30,27 @@ export default function schedule({ parts: [name], load, go }) {
 				one.start && ["Start", moment(one.start)],
 				one.end && ["End", moment(one.end)],
 				["Defined", one.in_code ? "in code" : "by an operator"],
-				["Runs", `${number(one.started)} started, ${number(one.failed)} failed, ${number(one.skipped)} skipped`, one.waiting.length > 0 && `, ${number(one.waiting.length)} waiting`]
+				[
+					"Runs",
+					`${number(one.started)} started, ${number(one.failed)} failed, ${number(one.skipped)} skipped`,
+					one.waiting.length > 0 && `, ${number(one.waiting.length)} waiting`
+				]
 			]),
-			(one.problem || one.warning) && h("div", [one.problem, one.warning].map(text => text && warning(text))),
+			(one.problem || one.warning) &&
+				h(
+					"div",
+					[one.problem, one.warning].map(text => text && warning(text))
+				),
 			one.missed_from && part("Missed runs", warning(`The runs due from ${moment(one.missed_from)} to ${moment(one.missed_until)} were missed. Backfill starts them.`)),
 			h(
 				"div.pair",
 				part(
 					"Next due",
 					one.next.length
-						? h("ul.list", one.next.map(time => h("li", moment(time), quiet(until(time)))))
+						? h(
+								"ul.list",
+								one.next.map(time => h("li", moment(time), quiet(until(time))))
+							)
 						: h("p.quiet", one.paused ? "Nothing is due while it is paused." : "It is not due any more.")
 				),
 				one.input_text && seesPayloads() && part("Input", h("pre", pretty(one.input_text)))

@@ -45,7 +45,8 @@ export default function schedules({ draw, load, go }) {
 					"Schedules",
 					quiet(number(found.length), complete ? "" : " and more"),
 					h("span.grow"),
-					all.length > 9 && h("input", { type: "search", label: "Filter", placeholder: "Name or handler", value: wanted, oninput: event => ((wanted = event.target.value), draw()) }),
+					all.length > 9 &&
+						h("input", { type: "search", label: "Filter", placeholder: "Name or handler", value: wanted, oninput: event => ((wanted = event.target.value), draw()) }),
 					actionButton("operate", "Create…", create, { class: "primary" })
 				),
 				all.length

@@ -73,7 +73,10 @@ async function invocationsFor(text) {
 function ranked(results, text) {
 	const distinct = [...new Map(results.map(one => [`${one.kind} ${one.name}`, one])).values()];
 	const isExact = one => one.name === text || one.alias === text;
-	const others = Map.groupBy(distinct.filter(one => !isExact(one)), one => one.kind);
+	const others = Map.groupBy(
+		distinct.filter(one => !isExact(one)),
+		one => one.kind
+	);
 	return [...distinct.filter(isExact), ...[...others.values()].flatMap(same => same.slice(0, text ? SHOWN_PER_KIND : Infinity))];
 }
 
@@ -87,7 +90,11 @@ export function openSearch(pages, go) {
 
 	const found = () => ranked(current.results.flat(), current.text);
 	const keyOf = result => `${result.kind} ${result.name}`;
-	const position = () => Math.max(0, found().findIndex(result => keyOf(result) === selected));
+	const position = () =>
+		Math.max(
+			0,
+			found().findIndex(result => keyOf(result) === selected)
+		);
 	const open = result => (box.close(), go(result.to));
 
 	function list() {

@@ -15,7 +15,10 @@ export function settingsSection(service, handler, settings, load) {
 			["Setting", "Value", "Set by"],
 			own.map(one => [one.name, h("code", one.name), one.value, quiet(one.set_by)])
 		),
-		h("p.below", actionButton("administer", "Override…", () => override(service, handler).then(load)))
+		h(
+			"p.below",
+			actionButton("administer", "Override…", () => override(service, handler).then(load))
+		)
 	);
 }
 

@@ -49,9 +49,20 @@ export default function service({ parts: [name, wanted], draw, load }) {
 			const handler = handlers.find(one => one.name === wanted) ?? handlers[0],
 				schema = handler.input_json_schema;
 			if (!made) [made, value] = [true, schema ? blank(schema, schema) : undefined];
-			const saveOpenApi = () => api.openApi(name).then(document => download(`${name}.json`, document), error => toast(error.message));
+			const saveOpenApi = () =>
+				api.openApi(name).then(
+					document => download(`${name}.json`, document),
+					error => toast(error.message)
+				);
 			return [
-				head(name, quiet(TYPES[ty]), h("span.grow"), serviceStatus(name, deployment, unfinished), quiet(`revision ${revision} on ${deployment?.address}`), h("button", { onclick: saveOpenApi }, "OpenAPI")),
+				head(
+					name,
+					quiet(TYPES[ty]),
+					h("span.grow"),
+					serviceStatus(name, deployment, unfinished),
+					quiet(`revision ${revision} on ${deployment?.address}`),
+					h("button", { onclick: saveOpenApi }, "OpenAPI")
+				),
 				documentation && h("p.lead", documentation),
 				h(
 					"div.split",

@@ -32,8 +32,18 @@ export default function services() {
 					"li",
 					{ key: name },
 					h("div", h("p", link(`services/${name}`, {}, h("b", name)), quiet(` ${TYPES[ty]}, revision ${revision}${isPublic ? "" : ", private"}`)), h("p.quiet", documentation)),
-					h("div.handlers", handlers.map(one => link(`services/${name}/${one.name}`, { class: "chip", title: one.documentation }, one.name))),
-					h("div.where", serviceStatus(name, deployments.find(one => one.id === deployment_id), unfinished)),
+					h(
+						"div.handlers",
+						handlers.map(one => link(`services/${name}/${one.name}`, { class: "chip", title: one.documentation }, one.name))
+					),
+					h(
+						"div.where",
+						serviceStatus(
+							name,
+							deployments.find(one => one.id === deployment_id),
+							unfinished
+						)
+					),
 					h("div.n", n ? link(`invocations?${UNFINISHED_FILTER}&service=${name}`, {}, `${number(n)} in progress`) : quiet("idle"))
 				);
 			};

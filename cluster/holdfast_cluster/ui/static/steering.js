@@ -56,7 +56,13 @@ export async function perform(verb, rows) {
 			const isFinal = verb === "kill" || verb === "purge";
 			if (isFinal && !failed.length) return toast(summary);
 			const report = [h("p", summary), refusals(failed)];
-			return isFinal || !succeeded.length ? report : follow(succeeded.map(one => one.new_invocation_id ?? one), report, update);
+			return isFinal || !succeeded.length
+				? report
+				: follow(
+						succeeded.map(one => one.new_invocation_id ?? one),
+						report,
+						update
+					);
 		}
 	});
 }

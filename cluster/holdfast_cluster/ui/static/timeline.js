@@ -73,7 +73,16 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			icon: shape,
 			what: word,
 			line: entry.issued_at,
-			name: called ?? (entry.name || (kind === "Run" ? "step" : /State$|Promise/.test(kind) ? entry.detail.split(/ = | is /)[0] : /List$/.test(kind) ? entry.detail.split(/ \+= |: (?:keep|drop) the |\[-?\d+:-?\d*\]$/)[0] : "")),
+			name:
+				called ??
+				(entry.name ||
+					(kind === "Run"
+						? "step"
+						: /State$|Promise/.test(kind)
+							? entry.detail.split(/ = | is /)[0]
+							: /List$/.test(kind)
+								? entry.detail.split(/ \+= |: (?:keep|drop) the |\[-?\d+:-?\d*\]$/)[0]
+								: "")),
 			start: at(entry),
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
@@ -93,7 +102,18 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 	const endedAt = Date.parse(row.completed_at);
 	if (endedAt) for (const lane of lanes) if (lane.end === null) Object.assign(lane, { end: Math.max(lane.start, endedAt), unfinished: true });
 	if (row.completion_result === "failure" && !journal.some(entry => entry.entry_type === "Command: Output") && journal.at(-1)?.index === size - 1)
-		lanes.push({ key: `${row.id} end`, depth, kind: "Output", icon: "failed", what: "ends", name: "", start: endedAt, end: endedAt, failed: true, argument: row.completion_failure });
+		lanes.push({
+			key: `${row.id} end`,
+			depth,
+			kind: "Output",
+			icon: "failed",
+			what: "ends",
+			name: "",
+			start: endedAt,
+			end: endedAt,
+			failed: true,
+			argument: row.completion_failure
+		});
 	if (row.status === "pending" || row.status === "scheduled")
 		lanes.push({
 			key: `${row.id} begins`,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
 from holdfast_partition_processor.catalog.in_use import offers_of, uses_of
+from holdfast_partition_processor.catalog.input_changes import changes_metadata
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
     Manifest,
@@ -69,7 +70,8 @@ def plan_version(
         outcome = RegistrationOutcome.UNCHANGED if use == known.use else RegistrationOutcome.OVERWRITTEN
         return Registration(outcome, replace(known, use=use), notes)
     _check_types(catalog, manifest)
-    metadata = ((SOURCE_METADATA, offer.source),) if offer.source else ()
+    source = ((SOURCE_METADATA, offer.source),) if offer.source else ()
+    metadata = (*source, *changes_metadata(catalog.services, manifest.services, now_ms))
     planned = plan_registration(catalog, manifest, address, id, now_ms, metadata=metadata)
     services = tuple(_with_running_starts(catalog, service, now_ms) for service in planned.deployment.services)
     deployment = replace(planned.deployment, services=services)

@@ -15,12 +15,13 @@ from typing import Protocol
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, choose_version
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
-from holdfast_partition_processor.model.command import Target
+from holdfast_partition_processor.model.command import Deployment, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.scope import split
@@ -30,11 +31,13 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.workers import version_at
 
 STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
 """Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""
 _OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
+_BY_SERVICE = InvokedBy.SERVICE
 
 
 class EagerState(msgspec.Struct, frozen=True):
@@ -167,11 +170,23 @@ class Opener:
             opening.untraced = True
         assert attempt.resolved is not None
         target, settings = row.target, attempt.resolved.settings
+        deployment = attempt.resolved.deployment
+        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms
+        if may_be_foreign and _has_foreign_input(row, deployment, attempt.owner.catalog()):
+            opening.foreign_input = True
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
-            not self._host.behind(STEP_REPORT_FORMAT), attempt.resolved.deployment.id, self._term,
+            not self._host.behind(STEP_REPORT_FORMAT), deployment.id, self._term,
         )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
+
+
+def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog) -> bool:
+    """Return whether the input may have been written for a version of workers in which the handler takes another."""
+    names = row.target.service, row.target.handler
+    if row.by is _BY_SERVICE and (names in catalog.varying_inputs or row.execute_at_ms or row.has_reached_app):
+        return version_at(deployment.address) is not None  # During a delay or retries, the caller may be removed.
+    return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
 
 
 @lru_cache(maxsize=4_096)

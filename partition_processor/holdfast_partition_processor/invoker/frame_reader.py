@@ -24,6 +24,7 @@ from holdfast_partition_processor.machine.journal.validation import PARSERS, RUL
 from holdfast_partition_processor.model.command import HandlerType, ParsedFrame, Pause, ResolvedCall, StoredFrame
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Invocation, Suspicion
+from holdfast_partition_processor.model.release import KEPT_CALLS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -104,6 +105,7 @@ class FrameReader(msgspec.Struct, eq=False):
     reads_lists: bool  # Frames for the app may need the items of lists; see `list_items`.
     trace: AttemptTrace | None
     earlier_output: bytes | None  # The Output of an earlier attempt that failed; this one may repeat it once.
+    behind: Callable[[int], list[str]]  # Returns the nodes that may be unable to read a format.
     awaiting: pb.Future | None = None  # The futures that the handler last reported waiting for.
     note: str = ""  # The endpoint's explanation of why the steps don't start.
     open_steps: int = 0  # Steps that have started and have no outcome yet.
@@ -263,12 +265,16 @@ class FrameReader(msgspec.Struct, eq=False):
         message = frame.message
         self.has_called = self.has_called or type(message) is pb.CallCommandMessage
         idempotency_key = message.idempotency_key if message.HasField("idempotency_key") else None
+        catalog, caller = self.catalog(), self.resolved.deployment
         try:
-            call = self.catalog().call_of(message, idempotency_key, may_be_empty=self.protocol > 0)
+            call = catalog.call_of(message, idempotency_key, may_be_empty=self.protocol > 0)
         except CatalogError as error:
             what = f"it calls {message.service_name[:80]}/{message.handler_name[:80]}: {error.message}"
             status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
             raise self._refused(received, frame.type, what, status, message.name) from error
+        is_kept = (catalog.ramps or catalog.varying_inputs) and catalog.keeps_call(caller, call.target)
+        if is_kept and not self.behind(KEPT_CALLS_FORMAT):
+            call = replace(call, deployment=caller.id)
         if self.trace is not None:
             call = replace(call, trace=self.trace.for_callees)
         return ParsedFrame(frame.type, frame.body, call, message)

@@ -80,12 +80,16 @@ PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
 VERSION_USE_FORMAT = 4
 """Introduced `VersionUse`. Before it, the newest version of workers is in use whether or not it has any."""
+KEPT_CALLS_FORMAT = 4
+"""From this format on, a call can be pinned to the version of its caller."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
 def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
+        case c.Invoke(deployment=pin) if pin:
+            return KEPT_CALLS_FORMAT
         case c.Invoke(is_repeated=True):
             return STABLE_REFERENCES_FORMAT
         case c.Invoke(flow=flow, attributes=attributes):
@@ -172,6 +176,8 @@ def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:
         return 3
     call = frame.resolved
+    if call is not None and call.deployment:
+        return KEPT_CALLS_FORMAT
     if call is not None and call.flow is not None:
         return max(FRAME_FORMATS.get(frame.type, 1), flow_format(call.flow))
     has_new_field = (call is not None and call.trace != b"") or _sets_expiring_state(frame)

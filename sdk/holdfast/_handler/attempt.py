@@ -552,7 +552,7 @@ class Attempt:
             context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._start = runner, context, None
         invocation.active_attempt = self
-        arguments = decode_arguments(definition, invocation, journal)
+        arguments = decode_arguments(definition, invocation, journal, opening)
         if isinstance(arguments, Outcome):
             self._finish(arguments)
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from holdfast._values import wire
 from holdfast._values.changes import allowing_changes
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
+from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
@@ -25,7 +27,7 @@ _OUTPUT = MessageType.OUTPUT
 
 
 def decode_arguments(
-    definition: HandlerDefinition, invocation: Invocation, journal: Journal
+    definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
     parameters = definition.resolved()[0]
@@ -39,8 +41,15 @@ def decode_arguments(
         return parameters.decode(invocation.body)
     except InvalidValue as error:
         text = f"input of {definition.path} is not valid: {error}"
-        # If commands are recorded, the input was valid before. So the code has changed, and can be fixed.
-        return Outcome(error=InvalidValue(text) if journal.has_commands else TerminalError(text, code=400))
+    if not (journal.has_commands or opening.foreign_input):
+        return Outcome(error=TerminalError(text, code=400))
+    # The input was accepted for other code. So the code has changed, and can be fixed.
+    if parameters.error_name is None:
+        with suppress(InvalidValue):
+            return parameters.decode_earlier(invocation.body)
+    if not journal.has_commands:
+        text += ". The call may have been made for another version, and waits for a release that accepts it"
+    return Outcome(error=InvalidValue(text))
 
 
 def _reported_error(invocation: Invocation) -> TerminalError:

@@ -15,6 +15,7 @@ import inspect
 import json
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date
 from decimal import Decimal
@@ -129,6 +130,19 @@ class Parameters:
                 raise InvalidValue(f"expected no body, got {len(body)} bytes")
             return [], {}
         return self._bound(self._decode_members(body))
+
+    def decode_earlier(self, body: bytes) -> tuple[list[Any], dict[str, Any]]:
+        """Like `decode`, but also accept a body from when the handler had only its first parameter."""
+        try:
+            return self.decode(body)
+        except InvalidValue:
+            if len(self._parameters) < 2 or any(p.default is inspect.Parameter.empty for p in self._parameters[1:]):
+                raise
+            with suppress(msgspec.DecodeError, RecursionError):
+                if self._parameters[0].name in _OBJECT.decode(body):
+                    raise  # It names the parameters, so it is not the value of the first.
+        name = self._parameters[0].name
+        return self._bound({name: _convert(name, self._serdes[name].deserialize, body)})
 
     def decode_with_error(self, body: bytes, error: TerminalError) -> tuple[list[Any], dict[str, Any]]:
         """Like `decode`, for a handler that has an `error_name`. If that is its only parameter, the body is ignored."""

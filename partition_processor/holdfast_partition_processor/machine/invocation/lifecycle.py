@@ -109,6 +109,7 @@ def create(context: ApplyContext, command: Invoke) -> None:
         journal_length=1,
         commands=1,
         last_progress_ms=context.now_ms,
+        deployment=command.deployment,
         inbox_sequence=inbox_sequence,
         incarnation=context.index,
         replayed=1 if runs else 0,

@@ -244,6 +244,7 @@ def call(
             journal_retention_ms=resolved.journal_retention_ms,
             flow=resolved.flow,
             is_repeated=is_repeated,
+            deployment=resolved.deployment,
         )
     )
 

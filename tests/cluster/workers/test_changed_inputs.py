@@ -1,0 +1,127 @@
+"""Calls between two versions, and calls that were accepted before a release, when a handler's input has changed."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from holdfast import Client, Context, ObjectContext, Service, TerminalError, VirtualObject
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import soon, worker
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    started = start_node(tmp_path_factory.mktemp("inputs"), "--set", "workers.grace=1s", "--set", "node.partitions=1")
+    yield started
+    started.process.kill()
+    assert "Traceback" not in started.process.log.read_text()
+
+
+@dataclass
+class Order:
+    name: str
+
+
+@dataclass
+class Discounted:
+    name: str
+    discount: int = 0
+
+
+def shop(name, kind, value):
+    """Return a release whose handlers pass ``value`` to each other."""
+    service, account = Service(name), VirtualObject(f"{name}-account")
+
+    @service.handler
+    async def pay(ctx: Context, order: kind) -> str:
+        return repr(order)
+
+    @account.handler
+    async def book(ctx: ObjectContext, order: kind) -> str:
+        return repr(order)
+
+    @service.handler
+    async def sell(ctx: Context) -> list[str]:
+        calls = [ctx.call(pay, value), ctx.call(book[str(ctx.uuid())], value)]
+        return [repr(value), *[await each for each in calls]]
+
+    @service.handler
+    async def sell_later(ctx: Context) -> str:
+        await ctx.signal("go", str)
+        return await ctx.call(pay, value)
+
+    return service, account
+
+
+async def test_the_calls_of_a_ramped_version_do_not_lose_a_new_field_in_the_old_one(node):
+    new = Discounted("tea", 20)
+    async with (
+        worker(node, "sale-1", *shop("sale", Order, Order("tea"))),
+        worker(node, "sale-2", *shop("sale", Discounted, new), ramp=50),
+        Client(node.address) as client,
+    ):
+        sales = await asyncio.gather(*(client.call_by_name("sale", "sell") for _ in range(50)))
+    assert {tuple(each) for each in sales if each[0] == repr(new)} == {(repr(new),) * 3}
+
+
+async def test_an_old_version_calls_its_own_handler_if_the_new_one_takes_another_type(node):
+    async with worker(node, "own-1", *shop("own", str, "tea")), Client(node.address) as client:
+        sale = await client.send_by_name("own", "sell_later")
+        await soon(lambda: "signal 'go'" in node.done("invocations", "why", sale.id), "it has begun")
+        async with worker(node, "own-2", *shop("own", Order, Order("tea"))):
+            await client.signal(sale.id, "go", "now")
+            assert await sale.result() == "'tea'"
+
+
+async def test_accepted_calls_wait_for_a_release_that_takes_their_input_and_new_ones_are_refused(node):
+    old, sender = Service("wait"), Service("sender")
+
+    @old.handler
+    async def pay(ctx: Context, order: str) -> str:
+        return order
+
+    @sender.handler
+    async def defer(ctx: Context) -> str:
+        return await ctx.options(delay=0.01).send(pay, "tea").invocation_id
+
+    async with Client(node.address) as client, worker(node, "sender-1", sender):
+        async with worker(node, "wait-1", old):
+            pass
+        sent = await client.send(pay, "tea")
+        async with worker(node, "wait-2", *shop("wait", Order, Order("tea"))):
+            waiting = [sent.id, await client.call(defer)]
+            with pytest.raises(TerminalError, match="is not valid") as refused:
+                await client.call_by_name("wait", "pay", "tea")
+            assert refused.value.code == 400
+            for id in waiting:
+                await soon(lambda id=id: "for another version" in node.done("invocations", "why", id), "it waits")
+        async with worker(node, "wait-3", *shop("wait", str | Order, "tea")), asyncio.timeout(60):
+            assert [await client.attach(id) for id in waiting] == ["'tea'"] * 2
+
+
+async def test_an_accepted_call_gets_the_default_of_a_new_parameter_and_an_invalid_one_still_ends(node):
+    old, new = Service("notes"), Service("notes")
+
+    @old.handler(name="note")
+    async def short(ctx: Context, text: str) -> str:
+        return text
+
+    @new.handler(name="note")
+    async def long(ctx: Context, text: str, language: str = "en") -> str:
+        return f"{text} in {language}"
+
+    async def count(ctx: Context, number: int) -> None:
+        pass
+
+    for service in (old, new):
+        service.handler(count)
+    async with Client(node.address) as client:
+        async with worker(node, "notes-1", old):
+            pass
+        note, invalid = [await client.send_by_name("notes", name, "tea") for name in ("note", "count")]
+        async with worker(node, "notes-2", new), asyncio.timeout(60):
+            assert await note.result() == "tea in en"
+            for result in (invalid.result, lambda: client.call_by_name("notes", "note", "tea")):
+                with pytest.raises(TerminalError, match="is not valid"):
+                    await result()

@@ -21,6 +21,7 @@ from holdfast._handler.open_calls import SAGA_BLOCK, CalleeId, OpenCall, OpenCal
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
+from holdfast._values.fields import Arguments
 from holdfast._values.target import checked_handler, result_target
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
 from holdfast.context import CallOptions, Future, Sent
@@ -99,7 +100,8 @@ class Calls(msgspec.Struct, eq=False):
         )
         if task := current_task_path():
             message.task = task
-        journal.command(_CALL, message, depth=2)
+        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
+        journal.command(_CALL, message, depth=2, value=replayed)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
         future.invocation_id_future = invocation_id
@@ -168,7 +170,8 @@ class Calls(msgspec.Struct, eq=False):
         )
         if task := current_task_path():
             message.task = task
-        journal.command(MessageType.ONE_WAY_CALL, message)
+        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
+        journal.command(MessageType.ONE_WAY_CALL, message, value=replayed)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         journal.wait(number, invocation_id)
         return SentCall(invocation_id)

@@ -83,18 +83,18 @@ class State:
         journal.command(MessageType.GET_EAGER_STATE_KEYS, message)
         future.complete(pb.Notification(state_keys=message.value))
 
-    def set(self, name: str, content: bytes) -> None:
+    def set(self, name: str, content: bytes, value: Any = None) -> None:
         key = state_key(name)
-        self._journal.command(_SET_STATE, commands.set_state(key, content), depth=2)
+        self._journal.command(_SET_STATE, commands.set_state(key, content), depth=2, value=value)
         self.values[key] = content
         if self.expires_at_ms:
             self.expires_at_ms.pop(key, None)
 
-    def set_expiring(self, name: str, content: bytes, kept_ms: int) -> None:
+    def set_expiring(self, name: str, content: bytes, kept_ms: int, value: Any = None) -> None:
         """Store a value whose time to live is ``kept_ms``."""
         key = state_key(name)
         command = commands.set_state(key, content) + pb.SetStateCommandMessage(kept_ms=kept_ms).SerializeToString()
-        recorded = self._journal.command(_SET_STATE, command, depth=2)
+        recorded = self._journal.command(_SET_STATE, command, depth=2, value=value)
         self.values[key] = content
         # A replayed write was stored at an unknown earlier time.
         self.expires_at_ms[key] = self._clock.now_ms() + kept_ms if recorded is None else 0

@@ -65,12 +65,13 @@ class DurableList(StateList[Any]):
 
     def _append(self, method: str, items: Iterable[Any], may_differ: bool) -> None:
         self._check_writes(f"a list's {method}")
+        items = list(items)
         values = [wire.write_value(self._serde, item, self._what) for item in items]
         for start in range(0, len(values), APPENDED_ITEMS_MAX):
             message = pb.AppendListCommandMessage(key=self._key, items=values[start : start + APPENDED_ITEMS_MAX])
             if may_differ and (recorded := self._journal.peek()) and recorded[0] == MessageType.APPEND_LIST:
                 message.items[:] = pb.AppendListCommandMessage.FromString(recorded[1]).items
-            self._journal.command(MessageType.APPEND_LIST, message)
+            self._journal.command(MessageType.APPEND_LIST, message, value=items[start : start + APPENDED_ITEMS_MAX])
 
     def _trim(self, method: str, message: pb.TrimListCommandMessage) -> None:
         self._check_writes(f"a list's {method}")

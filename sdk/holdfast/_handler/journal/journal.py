@@ -280,18 +280,19 @@ class Journal:
         depth: int = 1,
         mark: bytes = b"",
         draws: bytes = b"",
+        value: Any = None,
     ) -> bytes | None:
         """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
 
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
         skipping ``depth`` callers, which must be SDK frames. ``mark`` and ``draws`` are a step's, see
-        `step_identity`.
+        `step_identity`. ``value`` is what the command's payload was encoded from, see `same`.
         """
         if self.owner != get_ident():
             raise self._refusal()
         body = message if isinstance(message, bytes) else message.SerializeToString()
         if self.commands_left:
-            return self._replay(code, message, body, mark)
+            return self._replay(code, message, body, mark, value)
         if self._late_marker is not None:
             raise self._record_late_marker(*self._late_marker)
         if place is None:
@@ -323,14 +324,14 @@ class Journal:
             self.urgent = True
         return None
 
-    def _replay(self, code: int, message: Message | bytes, body: bytes, mark: bytes) -> bytes:
+    def _replay(self, code: int, message: Message | bytes, body: bytes, mark: bytes, value: Any) -> bytes:
         """Return the next recorded command. Raises JournalMismatch if the handler has issued another one."""
         position = self._position
         self._position = self.command_index = position + 1
         self.commands_left -= 1
         recorded_code, recorded = self._recorded[position]
         as_recorded = recorded_code == code and is_same(recorded, body)
-        if not as_recorded and not same(recorded_code, recorded, code, message):
+        if not as_recorded and not same(recorded_code, recorded, code, message, value):
             text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, caller())
             raise self._stop(text, (position, code, describe(code, body)))
         if mark not in recorded:

@@ -7,6 +7,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
+from holdfast._values.fields import adds_only_defaults
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_HEADER
@@ -60,8 +61,11 @@ def is_same(recorded: bytes, command: bytes) -> bool:
     return recorded.startswith(command) and (len(recorded) == len(command) or recorded.startswith(_PLACE, len(command)))
 
 
-def same(recorded_code: int, recorded: bytes, code: int, message: Message | bytes) -> bool:
-    """Return whether ``message`` equals the recorded command, apart from the fields that may differ."""
+def same(recorded_code: int, recorded: bytes, code: int, message: Message | bytes, value: Any = None) -> bool:
+    """Return whether ``message`` equals the recorded command, apart from the fields that may differ.
+
+    ``value`` is what the command's payload was encoded from. Its type may have gained fields with defaults.
+    """
     if recorded_code != code:
         return False
     try:
@@ -86,24 +90,31 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
             del call.headers[:]
             call.headers.extend(kept)
             call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
-    return before == now or _same_json_value(before, now) or _same_failure(before, now)
+    if isinstance(before, pb.AppendListCommandMessage) and isinstance(now, pb.AppendListCommandMessage) and value:
+        is_complete = before.key == now.key and len(before.items) == len(now.items)
+        items = zip(before.items, now.items, value, strict=False)
+        return is_complete and all(old == new or adds_only_defaults(old, new, item) for old, new, item in items)
+    return before == now or _same_json_value(before, now, value) or _same_failure(before, now)
 
 
-def _same_json_value(before: Message, now: Message) -> bool:
-    """Return whether the commands differ only in the JSON spelling of their value.
+def _same_json_value(before: Message, now: Message, value: Any) -> bool:
+    """Return whether the commands differ only in the JSON spelling of their value, or in new fields with defaults.
 
     Releases differ in how they encode 2.0 or True where an integer is declared.
     """
     (holder, field), (other, _) = _value_field(before), _value_field(now)
     if holder is None or other is None:
         return False
+    recorded, encoded = getattr(holder, field), getattr(other, field)
+    setattr(other, field, recorded)
+    return before == now and (_same_json(recorded, encoded) or adds_only_defaults(recorded, encoded, value))
+
+
+def _same_json(recorded: bytes, encoded: bytes) -> bool:
     try:
-        if json.loads(getattr(holder, field)) != json.loads(getattr(other, field)):
-            return False
+        return bool(json.loads(recorded) == json.loads(encoded))
     except (ValueError, RecursionError):
         return False
-    setattr(other, field, getattr(holder, field))
-    return before == now
 
 
 def _value_field(command: Message) -> tuple[Any, str]:

@@ -1,0 +1,112 @@
+"""Compares JSON that one release wrote with a value of another release, whose type may have more fields.
+
+The value's own classes say which members are fields and what their defaults are, so this also works for state and
+signals, which have no declared type.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+_NO_DEFAULT = object()
+_SEQUENCES = (list, tuple, deque)
+
+
+class Arguments(NamedTuple):
+    """The arguments of a call, from which `Parameters.encode` has made its body."""
+
+    signature: inspect.Signature
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+
+
+class _Member(NamedTuple):
+    value: Any
+    default: Any = _NO_DEFAULT
+    factory: Any = None
+
+    @property
+    def has_default_value(self) -> bool:
+        default = self.default if self.factory is None else self.factory()
+        return default is not _NO_DEFAULT and (self.value == default) is True
+
+
+def adds_only_defaults(recorded: bytes, encoded: bytes, value: Any) -> bool:
+    """Return whether ``encoded``, the JSON of ``value``, is ``recorded`` plus fields that have their default values."""
+    try:
+        old, new = (msgspec.json.decode(each) if each else _NO_DEFAULT for each in (recorded, encoded))
+        return _extends_call(old, new, value) if isinstance(value, Arguments) else _extends(old, new, value)
+    except (ValueError, TypeError, RecursionError):  # It is not JSON, or a default depends on other fields.
+        return False
+
+
+def _extends_call(old: Any, new: Any, call: Arguments) -> bool:
+    """The body is empty without parameters, the value itself with one, and an object with several."""
+    parameters, given = call.signature.parameters, call.signature.bind(*call.args, **call.kwargs).arguments
+    members = {name: _Member(value, parameters[name].default) for name, value in given.items()}
+    if old is _NO_DEFAULT:
+        return all(member.has_default_value for member in members.values())
+    if len(parameters) < 2:
+        return any(_extends(old, new, value) for value in given.values())
+    return _extends_object(old, new, members) or _extends_object({next(iter(parameters)): old}, new, members)
+
+
+def _extends(old: Any, new: Any, value: Any) -> bool:
+    if old == new:
+        return True
+    if _is_root_model(value):
+        return _extends(old, new, value.root)
+    if isinstance(old, list) and isinstance(new, list) and isinstance(value, _SEQUENCES):
+        before, now, items = cast("tuple[list[Any], list[Any], Any]", (old, new, value))
+        defaults, names = getattr(items, "_field_defaults", {}), getattr(items, "_fields", ())
+        added = [_Member(getattr(items, name), defaults.get(name, _NO_DEFAULT)) for name in names[len(before) :]]
+        is_complete = len(before) + len(added) == len(now) == len(items)
+        return is_complete and all(each.has_default_value for each in added) and all(map(_extends, before, now, items))
+    return _extends_object(old, new, dict(_members(value)))
+
+
+def _extends_object(old: Any, new: Any, members: Mapping[str, _Member]) -> bool:
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return False
+    before, now = cast("tuple[dict[str, Any], dict[str, Any]]", (old, new))
+    unknown = _Member(None)
+    return before.keys() <= now.keys() and all(
+        _extends(before[name], member, members.get(name, unknown).value)
+        if name in before
+        else members.get(name, unknown).has_default_value
+        for name, member in now.items()
+    )
+
+
+def _is_root_model(value: Any) -> bool:
+    return getattr(value.__class__, "__pydantic_root_model__", False)
+
+
+def _members(value: Any) -> Iterator[tuple[str, _Member]]:
+    """Yield the fields of a record or the entries of a mapping, by their names in JSON."""
+    kind: Any = value.__class__
+    if isinstance(value, Mapping):
+        for key, member in cast("Mapping[Any, Any]", value).items():
+            yield str(getattr(key, "value", key)), _Member(member)
+    elif fields := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
+        for name, field in fields.items():
+            member = _Member(getattr(value, name, None), field.default, field.default_factory)
+            yield field.serialization_alias or field.alias or name, member
+    elif isinstance(value, msgspec.Struct):
+        for info in msgspec.structs.fields(value):
+            factory = None if info.default_factory is msgspec.NODEFAULT else info.default_factory
+            yield info.encode_name, _Member(getattr(value, info.name), info.default, factory)
+    elif dataclasses.is_dataclass(kind):
+        for each in dataclasses.fields(kind):
+            factory = None if each.default_factory is dataclasses.MISSING else each.default_factory
+            yield each.name, _Member(getattr(value, each.name, None), each.default, factory)
+    else:
+        for attribute in getattr(kind, "__attrs_attrs__", ()):
+            factory = getattr(attribute.default, "factory", None)
+            yield attribute.name, _Member(getattr(value, attribute.name, None), attribute.default, factory)

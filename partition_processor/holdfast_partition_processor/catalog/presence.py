@@ -37,14 +37,25 @@ class Presence:
         self._remove_after_ms = remove_after_ms
         self._observed: dict[str, _Observation] = {}  # By deployment id.
 
-    def observe(self, deployments: Iterable[Deployment], served: Collection[str], now_ms: int) -> None:
-        """Record that exactly the versions in ``served`` have a worker that takes new attempts."""
+    def observe(
+        self,
+        deployments: Iterable[Deployment],
+        served: Collection[str],
+        now_ms: int,
+        silent_ms: Mapping[str, int] | None = None,
+    ) -> None:
+        """Record that exactly the versions in ``served`` have a worker that takes new attempts.
+
+        ``silent_ms`` says by version how long it took to notice that its workers are frozen. That is part of the grace.
+        """
         before, self._observed = self._observed, {}
         for deployment in deployments:
             if (version := version_at(deployment.address)) is not None:
                 last, has_workers = before.get(deployment.id), version in served
                 is_same = last is not None and last.has_workers == has_workers
-                self._observed[deployment.id] = before[deployment.id] if is_same else _Observation(has_workers, now_ms)
+                unnoticed_ms = silent_ms.get(version, 0) if silent_ms and last is not None and not has_workers else 0
+                seen = _Observation(has_workers, now_ms - unnoticed_ms)
+                self._observed[deployment.id] = before[deployment.id] if is_same else seen
 
     def forget(self) -> None:
         self._observed = {}

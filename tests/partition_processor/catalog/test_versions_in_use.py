@@ -142,12 +142,12 @@ class Fleet:
         self.rows = {row.id: row for row in rows}
         self._presence, self._now_ms = Presence(grace_ms=8_000, remove_after_ms=300_000), 1_000
 
-    def run(self, seconds, *served):
+    def run(self, seconds, *served, silent_ms=None):
         """Return the versions that were in use during these seconds, in order."""
         in_use = []
         for _ in range(seconds):
             self._now_ms += 1_000
-            self._presence.observe(self.rows.values(), served, self._now_ms)
+            self._presence.observe(self.rows.values(), served, self._now_ms, silent_ms)
             for id, use in self._presence.changes(self.rows, self._now_ms).items():
                 self.rows[id] = replace(self.rows[id], use=use)
             in_use.append(Catalog.of(self.rows.values()).services["shop"].deployment.id)
@@ -161,6 +161,13 @@ def test_a_straggler_takes_over_only_after_the_grace_and_gives_way_at_once():
     fleet = Fleet(version(1), version(2))
     assert fleet.run(8, "1") + fleet.run(1, "1", "2") + fleet.run(8, "1") == ["2", "2", "2"]
     assert fleet.run(1, "1") == ["1"]
+    assert fleet.run(1, "1", "2") == ["2"]
+
+
+def test_the_silence_of_a_frozen_canary_counts_towards_its_grace():
+    fleet = Fleet(version(1), version(2))
+    assert fleet.run(6, "1", "2") + fleet.run(2, "1", silent_ms={"2": 6_000}) == ["2", "2"]
+    assert fleet.run(1, "1", silent_ms={"2": 6_000}) == ["1"]
     assert fleet.run(1, "1", "2") == ["2"]
 
 

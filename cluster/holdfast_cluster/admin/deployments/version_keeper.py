@@ -26,7 +26,7 @@ from holdfast_proto.workers import version_at
 logger = logging.getLogger(__name__)
 
 SERVED_VERSIONS = "ServedVersions"
-"""The internal method that returns the versions for which a node has a worker."""
+"""The internal method that returns the versions for which a node has a worker, each with `WorkerPool.silent_ms`."""
 POLL_SECONDS = 0.5
 COUNTS_PER_PERIOD = 2
 """How often invocations are counted within ``workers.remove_after``. That takes a scan, so it is done rarely."""
@@ -75,16 +75,18 @@ class VersionKeeper:
             except Exception:
                 logger.exception("updating the versions of workers failed")
 
-    def _served_here(self) -> set[str]:
-        return {pool.version for pool in self._node.sessions.worker_pools.values() if pool.is_served}
+    def _served_here(self) -> dict[str, int]:
+        return {pool.version: pool.silent_ms for pool in self._node.sessions.worker_pools.values() if pool.processes_up}
 
     async def _follow_workers(self) -> None:
-        served, before = self._served_here(), self._node.catalog
-        if {version_at(each.address) for each in before.deployments.values()} - {None, *served}:
-            for answer in (await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS)).values():
-                served |= set() if answer is None else msgspec.json.decode(answer, type=set[str])
+        reports, before = [self._served_here()], self._node.catalog
+        if {version_at(each.address) for each in before.deployments.values()} - {None, *_responsive(reports)}:
+            answers = await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS)
+            reports += [msgspec.json.decode(each, type=dict[str, int]) for each in answers.values() if each is not None]
+            reports.append(self._served_here())
+        silent_ms = {version: ms for report in reports for version, ms in report.items()}
         now_ms = self._clock_ms()
-        self._presence.observe(before.deployments.values(), served | self._served_here(), now_ms)
+        self._presence.observe(before.deployments.values(), _responsive(reports), now_ms, silent_ms)
         if await self._deployments.update_uses(lambda catalog: self._presence.changes(catalog.deployments, now_ms)):
             _log_changes(before, self._node.catalog)
 
@@ -94,6 +96,10 @@ class VersionKeeper:
 
         for deployment in await self._deployments.remove_unused(removable):
             logger.info("removed version %s, which has no workers and no invocations", version_at(deployment.address))
+
+
+def _responsive(reports: list[dict[str, int]]) -> set[str]:
+    return {version for report in reports for version, silent_ms in report.items() if not silent_ms}
 
 
 def _log_changes(before: Catalog, after: Catalog) -> None:

@@ -179,6 +179,11 @@ class WorkerPool:
         return any(not session.is_stalled or session.mux.may_be_silent for session in self._accepting)
 
     @property
+    def silent_ms(self) -> int:
+        """How long the workers have been silent at least, if all of them have stalled; otherwise 0."""
+        return int(STALLED_TICKS * HEARTBEAT_SECONDS * 1000) if self._accepting and not self.is_served else 0
+
+    @property
     def accepting(self) -> list[Session]:
         """The sessions that get new attempts."""
         return [session.mux for session in self._accepting]

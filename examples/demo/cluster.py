@@ -140,7 +140,7 @@ class Cluster:
             with urllib.request.urlopen(url, timeout=ASK_SECONDS) as answer:
                 return True, list(json.load(answer)["partitions"].values())
         except urllib.error.HTTPError as error:
-            return False, list(json.load(error)["partitions"].values())
+            return False, list(json.load(error).get("partitions", {}).values())  # A stopping node lists none.
         except OSError:
             return False, []
 

@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
+from holdfast_partition_processor.catalog.in_use import is_replaced
 from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
 from holdfast_partition_processor.invoker.thread_watch import DetachedStops
@@ -134,9 +135,14 @@ class Mover:
 
     def changed(self, row: Invocation) -> None:
         """Take the new row of an invocation that fails, is paused, or has stopped being so."""
-        if row.deployment in self._sources and row.status is Status.BACKING_OFF:
+        if self._sources and row.status is Status.BACKING_OFF and self._is_left(row):
             self._urgent[row.id] = None
             self._has_work.set()
+
+    def stay_of(self, invocation_id: bytes) -> Stay | None:
+        """Return why the invocation is stranded, if it is."""
+        stay = self._staying.get(invocation_id)
+        return stay if stay is not None and stay.reason else None
 
     def close(self) -> None:
         self._closed, self._sources = True, frozenset()
@@ -192,7 +198,19 @@ class Mover:
         self._queue.extend(row.id for _, row in page if self._is_left(row))
 
     def _is_left(self, row: Invocation) -> bool:
-        return row.deployment in self._sources and row.status is not Status.COMPLETED
+        return row.status is not Status.COMPLETED and self._version_of(row) in self._sources
+
+    def _version_of(self, row: Invocation) -> str:
+        """Return the deployment that the invocation is pinned to, or else the one at which it would begin."""
+        if row.deployment or row.commands > 1:
+            return row.deployment
+        try:
+            return self._catalog().route(row.target, row.id).deployment.id
+        except CatalogError:  # Its attempts fail with that error.
+            return ""
+
+    def _origin(self, row: Invocation) -> Origin:
+        return Origin(self._version_of(row), row.target.service, row.target.handler)
 
     async def _step(self) -> None:
         if not self._queue and (self._needs_scan or self._scan_from is not None):
@@ -217,22 +235,24 @@ class Mover:
         if row is None or not self._is_left(row):
             self._forget(invocation_id)
             return None
-        target = row.target
+        target, origin = row.target, self._origin(row)
         try:
-            old = catalog.resolve_at(row.deployment, target.service, target.handler)
+            old = catalog.resolve_at(origin.deployment_id, target.service, target.handler)
         except CatalogError:  # Its attempts fail with that error.
             old = None
         if old is None or is_pinned(old):
             self._forget(invocation_id)
             return None
         stay = self._staying.get(row.id)
-        if stay is None or stay.origin.deployment_id != row.deployment:
-            stay = self._keep(row, Stay(_origin(row)))
-        if row.status is Status.INVOKED or self._old_worker_may_continue(row, old.deployment):
+        if stay is None or stay.origin != origin:
+            stay = self._keep(row, Stay(origin))
+        if (row.deployment and row.status is Status.INVOKED) or self._old_worker_may_continue(row, old.deployment):
             return None
-        new, in_use = catalog.route(target, row.id), catalog.services[target.service].deployment
-        if new.deployment.has_lost_workers and not in_use.has_lost_workers:
-            self._refuse(row, in_use, f"it has no handler {target.service}/{target.handler}")
+        new = catalog.route(target, row.id)
+        if new.deployment.has_lost_workers and (successor := _successor(catalog, old.deployment, target.service)):
+            has_service = any(each.name == target.service for each in successor.services)
+            missing = f"handler {target.service}/{target.handler}" if has_service else f"service {target.service}"
+            self._refuse(row, successor, f"it has no {missing}")
         elif new.deployment.has_lost_workers or is_pinned(new):
             self._keep(row, Stay(stay.origin))
         elif new.handler.type is not target.type:
@@ -305,7 +325,7 @@ class Mover:
             seconds = min(REFUSAL_SECONDS, RETRY_SECONDS * 2 ** min(unanswered - 1, 16))
         reason = "" if 0 < unanswered < UNANSWERED_MAX else _reason(move.target, difference)
         stay = Stay(
-            _origin(row),
+            self._origin(row),
             reason,
             since_ms=self._since_ms(row),
             target_id=move.target.id,
@@ -326,10 +346,10 @@ class Mover:
     # ------------------------------------------------------------ those that stay
 
     def _refuse(self, row: Invocation, target: Deployment, difference: str) -> None:
-        self._keep(row, Stay(_origin(row), _reason(target, difference), self._since_ms(row)))
+        self._keep(row, Stay(self._origin(row), _reason(target, difference), self._since_ms(row)))
 
     def _since_ms(self, row: Invocation) -> int:
-        earlier = self.stranded.get(_origin(row), {}).get(row.id)
+        earlier = self.stranded.get(self._origin(row), {}).get(row.id)
         return self._host.now_ms() if earlier is None else earlier.since_ms
 
     def _keep(self, row: Invocation, stay: Stay) -> Stay:
@@ -369,8 +389,15 @@ def _sources(catalog: Catalog) -> Iterator[str]:
             yield deployment.id
 
 
-def _origin(row: Invocation) -> Origin:
-    return Origin(row.deployment, row.target.service, row.target.handler)
+def _successor(catalog: Catalog, source: Deployment, service: str) -> Deployment | None:
+    """Return the running version that has taken a service's place, or has replaced the app and dropped the service."""
+    in_use = catalog.services[service].deployment
+    if not in_use.has_lost_workers:
+        return in_use
+    if not is_replaced(source, catalog.uses):
+        return None
+    others = (catalog.services[each.name].deployment for each in source.services)
+    return next((each for each in others if not each.has_lost_workers), None)
 
 
 def _name(deployment: Deployment) -> str:

@@ -504,3 +504,50 @@ async def test_work_moves_from_the_released_sdk_but_not_to_it(node, tmp_path):
         app.kill()
     async with worker(node, "released-3", labelled("released", "new")), asyncio.timeout(60):
         assert [await finish(node, each) for each in (earlier, later)] == [["first", "new"], ["released", "new"]]
+
+
+@pytest.mark.parametrize("dropped", ["handler", "service"])
+async def test_work_that_the_version_in_use_has_no_code_for_is_stranded_until_a_release_has(node, dropped):
+    name = f"lacks-{dropped}"
+    extra = name if dropped == "handler" else f"{name}-mail"
+
+    def release(has_receipt):
+        services = {name: labelled(name, "any")}
+        if has_receipt:
+
+            @services.setdefault(extra, Service(extra)).handler
+            async def receipt(ctx: Context) -> str:
+                return "sent"
+
+        return services.values()
+
+    async with Client(node.address) as client, worker(node, f"{name}-1", *release(False)):
+        async with worker(node, f"{name}-2", *release(True)):
+            sent = await client.options(delay="1h").send_by_name(extra, "receipt")
+        await soon(lambda: f"it has no {dropped} {extra}" in stranded(node, extra).get("receipt", ""), "it is stranded")
+        assert node.cli("status").code == 1
+        why = node.done("invocations", "why", sent.id)
+        assert f"it is stranded: it can't continue in version {name}-1: it has no {dropped}" in why
+        async with worker(node, f"{name}-3", *release(True)):
+            await soon(lambda: not stranded(node, extra), "it is no longer stranded")
+            await command(node, "invocations", "kill", sent.id)
+
+
+async def test_why_names_the_mismatch_of_a_stranded_invocation_and_advises_nothing_that_skips_its_undo(node):
+    def release(step):
+        service = Service("explained", **QUICK)
+
+        @service.handler
+        async def order(ctx: Context) -> None:
+            await ctx.run(lambda: None, name=step)
+            await ctx.signal("go", str)
+
+        return service
+
+    async with rolled(node, release("charge"), release("bill"), {"order": "suspended"}) as (_, sent):
+        await command(node, "invocations", "cancel", sent["order"].id)
+        await soon(lambda: 'now: run "bill"' in node.done("invocations", "why", sent["order"].id), "why says so")
+        why = node.done("invocations", "why", sent["order"].id)
+        assert "it was cancelled" in why
+        assert not re.search("--on latest|may be undoing|retried automatically", why)
+        await command(node, "invocations", "kill", sent["order"].id)

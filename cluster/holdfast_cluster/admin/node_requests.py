@@ -32,6 +32,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 
@@ -54,6 +55,8 @@ class AdminNode(Protocol):
     def processors(self) -> Mapping[int, PartitionProcessor]: ...
     @property
     def invokers(self) -> Mapping[int, Invoker]: ...
+    @property
+    def movers(self) -> Mapping[int, Mover]: ...
     @property
     def catalog(self) -> Catalog: ...
     async def spread_catalog(self) -> None:

@@ -248,7 +248,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         """Explain what an invocation waits for, and what would unblock it."""
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
-        return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row)
+        return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row, self._node.movers)
 
     @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:

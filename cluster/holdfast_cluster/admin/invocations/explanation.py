@@ -16,7 +16,7 @@ from __future__ import annotations
 import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 
@@ -28,6 +28,7 @@ from holdfast_partition_processor.catalog.flow_rules import format_limit
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.mover import Mover, Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id
@@ -44,6 +45,7 @@ from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 INVOCATIONS_MAX = 50
 CAUSES_MAX = 20
 """Limit on the causes listed for one invocation, which may wait for thousands of calls."""
+_IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 
 Limits = Callable[[str], LimitState | None]
@@ -51,7 +53,11 @@ Limits = Callable[[str], LimitState | None]
 
 
 def explain(
-    partitions: Mapping[int, PartitionProcessor], attempts: Mapping[int, Invoker], count: int, row: Invocation
+    partitions: Mapping[int, PartitionProcessor],
+    attempts: Mapping[int, Invoker],
+    count: int,
+    row: Invocation,
+    movers: Mapping[int, Mover] | None = None,
 ) -> pb.Explanation:
     """Explain an invocation. ``count`` is the cluster's number of partitions, and ``partitions`` has those on this
     node.
@@ -74,14 +80,19 @@ def explain(
             continue
         attempt = attempts[number].attempt(invocation_id) if number in attempts else None
         lacks = attempts[number].app_lacks(attempt) if attempt is not None and attempt.phase is Phase.QUEUED else ""
+        stay = movers[number].stay_of(invocation_id) if movers and number in movers else None
+        if stay is not None and found.status is Status.COMPLETED:
+            stay = None  # The mover has not looked at it again yet.
         all_causes = _causes(partition, number, found, attempt, limit, lacks)
+        if stay is not None:  # Retries and resumptions don't help it, but a timer or a queue still applies.
+            all_causes = chain([_stranded_cause(found, stay)], all_causes if found.status in _IDLE else ())
         causes = list(islice(all_causes, CAUSES_MAX))
         explained = explanation.invocations.add(
             invocation=invocation_message(found, number, [], attempt),
             causes=[_cause_message(cause) for cause in (*causes, *_ending_causes(found))],
             more_causes=sum(1 for _ in all_causes),
         )
-        if found.cancelled_ms and found.status is not Status.COMPLETED:
+        if found.cancelled_ms and found.status is not Status.COMPLETED and stay is None:
             explained.causes.insert(0, _cause_message(_cancellation_cause(found)))  # It is no reason to wait.
         if len(causes) == 1 and not explained.more_causes:
             only_cause[invocation_id] = causes[0].leads_to
@@ -115,6 +126,16 @@ def _causes(
         remedy = "it goes on when the worker responds, or elsewhere when its session ends; stop the worker to end it"
         yield Cause("its worker does not respond: it is frozen, cut off, or held up by a step", row.status_ms, remedy)
     yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
+
+
+def _stranded_cause(row: Invocation, stay: Stay) -> Cause:
+    text = f"it is stranded: it can't continue {stay.reason}"
+    remedy = "deploy a release that fits, which takes it by itself, or start a worker of its own version"
+    if row.cancelled_ms:
+        text, remedy = f"it was cancelled, but {text}", f"{remedy}; only then can it undo its work"
+    if row.status is Status.PAUSED:
+        remedy += "; it is also paused, so `resume` it afterwards"
+    return Cause(text, stay.since_ms, remedy)
 
 
 def _ending_causes(row: Invocation) -> Iterator[Cause]:

@@ -700,6 +700,7 @@ class Open(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     FOREIGN_INPUT_FIELD_NUMBER: _builtins.int
+    NEWER_FIELDS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -783,6 +784,8 @@ class Open(_message.Message):
     def culprits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the steps that were blamed for those crashes; 0 stands for the handler's own code"""
 
+    @_builtins.property
+    def newer_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewerField]: ...
     def __init__(
         self,
         *,
@@ -817,14 +820,53 @@ class Open(_message.Message):
         log: _builtins.int = ...,
         term: _builtins.int = ...,
         foreign_input: _builtins.bool = ...,
+        newer_fields: _abc.Iterable[Global___NewerField] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Open: _TypeAlias = Open  # noqa: Y015
+
+@_typing.final
+class NewerField(_message.Message):
+    """A field that a newer version has added to one of this version's types. If reading a value would drop it, and it does
+    not have its default, fail the attempt with the code 572.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TYPE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DEFAULT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    type: _builtins.str
+    """the title of the type's JSON schema"""
+    name: _builtins.str
+    default: _builtins.str
+    """as JSON; empty if the schema has none"""
+    version: _builtins.str
+    since_ms: _builtins.int
+    """when that version was registered; an input from before was not written for it"""
+    def __init__(
+        self,
+        *,
+        type: _builtins.str = ...,
+        name: _builtins.str = ...,
+        default: _builtins.str = ...,
+        version: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "name", b"name", "since_ms", b"since_ms", "type", b"type", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NewerField: _TypeAlias = NewerField  # noqa: Y015
 
 @_typing.final
 class ExpiringState(_message.Message):

@@ -35,6 +35,8 @@ an invocation whose own deployment can't be reached moves to the latest one.
 PINNED_METADATA = "holdfast.pinned"
 """Metadata of a service or handler: "true" if its invocations move to another version only on an operator's request."""
 
+NEWER_FIELD = 572
+"""The error code of an attempt that would have dropped a field; see ``NewerField`` in endpoint.proto."""
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""
 RELAY_HEARTBEAT_SECONDS = 1.0

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.in_use import is_replaced, offers_of, uses_of
+from holdfast_partition_processor.catalog.newer_fields import has_fields_beyond
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice, VersionUse
 from holdfast_proto.workers import FULL_SHARE, RECONNECT_SECONDS_MAX, version_at
 
@@ -85,10 +86,18 @@ class Presence:
         return {id: row.use for id, row in rows.items() if row is not deployments[id]}
 
     def removable(self, deployments: Mapping[str, Deployment], now_ms: int) -> list[Deployment]:
-        """Return the versions that are to be removed unless they have invocations."""
+        """Return the versions that are to be removed unless they have invocations.
+
+        One that was rolled back stays if it has added fields, since values that it wrote must still be recognized.
+        """
         idle = [row for row in deployments.values() if self._has_lasted(row, False, self._remove_after_ms, now_ms)]
         uses = uses_of(deployments.values()) if idle else {}
-        return [row for row in idle if is_replaced(row, uses)]
+        return [
+            row
+            for row in idle
+            if is_replaced(row, uses)
+            and not any(has_fields_beyond(row, uses[service.name].in_use.deployment) for service in row.services)
+        ]
 
     def _has_lasted(self, row: Deployment, has_workers: bool, duration_ms: int, now_ms: int) -> bool:
         seen = self._observed.get(row.id)

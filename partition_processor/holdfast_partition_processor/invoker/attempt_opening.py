@@ -31,7 +31,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.workers import version_at
+from holdfast_proto.workers import NEWER_FIELD, version_at
 
 STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
@@ -174,6 +174,8 @@ class Opener:
         may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms
         if may_be_foreign and _has_foreign_input(row, deployment, attempt.owner.catalog()):
             opening.foreign_input = True
+        if newer := attempt.owner.catalog().newer_fields:
+            opening.newer_fields.extend(newer.get(deployment.id, ()))
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
             not self._host.behind(STEP_REPORT_FORMAT), deployment.id, self._term,
@@ -297,6 +299,8 @@ def resolve(attempt: Attempt, catalog: Catalog, protocol_max: int) -> ResolvedHa
 def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     """Return the handler that the invocation's next attempt runs. Raises CatalogError."""
     service, handler = row.target.service, row.target.handler
+    if row.last_failure is not None and needs_ramp(row):
+        return catalog.route(row.target, row.id, needs_ramp=True)
     if not row.deployment:
         if row.commands > 1:  # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
             return catalog.resolve_as_of(row.created_ms, service, handler)
@@ -311,6 +315,14 @@ def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     if row.commands <= 1 and pinned.deployment.has_lost_workers:
         return catalog.route(row.target, row.id)
     return pinned
+
+
+def needs_ramp(row: Invocation) -> bool:
+    """Return whether an invocation has not begun because its version lacks a field of its input.
+
+    It goes to the ramp, or else to the version in use, even if it is pinned.
+    """
+    return row.commands <= 1 and row.last_failure is not None and row.last_failure.failure.code == NEWER_FIELD
 
 
 def frame_count(frames: bytes) -> int:

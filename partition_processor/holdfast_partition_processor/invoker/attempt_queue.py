@@ -24,7 +24,7 @@ from typing import NamedTuple
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity, Gate, GateKey
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
-from holdfast_partition_processor.invoker.attempt_opening import handler_of
+from holdfast_partition_processor.invoker.attempt_opening import handler_of, needs_ramp
 from holdfast_partition_processor.invoker.fair_queue import Backlog
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
@@ -91,7 +91,8 @@ class AttemptQueue:
     def add(self, attempt: Attempt, *, returns: bool = False) -> None:
         """Queue an attempt. Call `advance` afterwards."""
         row = attempt.invocation
-        place = attempt.queue(is_in_ramp=not row.deployment and self._catalog().is_in_ramp(row.target, row.id))
+        is_in_ramp = needs_ramp(row) or (not row.deployment and self._catalog().is_in_ramp(row.target, row.id))
+        place = attempt.queue(is_in_ramp=is_in_ramp)
         key = lane_key(attempt)
         lane = self._lanes.get(key)
         if lane is None:

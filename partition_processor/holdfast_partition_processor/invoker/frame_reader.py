@@ -272,7 +272,8 @@ class FrameReader(msgspec.Struct, eq=False):
             what = f"it calls {message.service_name[:80]}/{message.handler_name[:80]}: {error.message}"
             status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
             raise self._refused(received, frame.type, what, status, message.name) from error
-        is_kept = (catalog.ramps or catalog.varying_inputs) and catalog.keeps_call(caller, call.target)
+        versions_differ = catalog.ramps or catalog.varying_inputs or catalog.newer_fields
+        is_kept = versions_differ and catalog.keeps_call(caller, call.target)
         if is_kept and not self.behind(KEPT_CALLS_FORMAT):
             call = replace(call, deployment=caller.id)
         if self.trace is not None:

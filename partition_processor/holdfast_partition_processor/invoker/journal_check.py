@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 from google.protobuf.message import DecodeError
 
@@ -34,7 +35,7 @@ class CheckFailed(Exception):
     """The process has not answered. The message says why."""
 
 
-def request_frames(host: InvokerHost, row: Invocation) -> bytes:
+def request_frames(host: InvokerHost, row: Invocation, newer_fields: Iterable[ep.NewerField] = ()) -> bytes:
     """Return CheckJournal, Start and the journal of an invocation's current row."""
     text_id, target = encode_invocation_id(row.id), row.target
     key = split(target.key)[1] if target.key else ""
@@ -48,6 +49,7 @@ def request_frames(host: InvokerHost, row: Invocation) -> bytes:
         created_at_ms=row.created_ms,
         node_time_ms=host.now_ms(),
         awakeables=row.awakeables,
+        newer_fields=newer_fields,
     )
     journal = host.read_journal(row.id, row.journal_length)
     assert journal is not None, "an unfinished invocation has its journal"

@@ -283,7 +283,8 @@ class Mover:
         if not able:
             return None
         session = min(able, key=lambda each: (each.is_held_up, len(each.streams)))
-        return _Move(row, target, session, request_frames(self._host, row))
+        newer_fields = self._catalog().newer_fields.get(target.id, ())
+        return _Move(row, target, session, request_frames(self._host, row, newer_fields))
 
     # ------------------------------------------------------------ moving
 

@@ -526,6 +526,8 @@ class Attempt:
         assert opening is not None
         definition, environment = self._definition, self._environment
         journal, invocation = self._journal, self._invocation
+        if opening.newer_fields:
+            invocation.newer_fields = list(opening.newer_fields)
         if opening.awakeables:
             journal.skip_awakeables(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)

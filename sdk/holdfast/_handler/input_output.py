@@ -12,6 +12,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.newer_fields import DroppedField, check_fields
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
 from holdfast._values.changes import allowing_changes
@@ -30,6 +31,19 @@ def decode_arguments(
     definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
+    arguments = _decode(definition, invocation, journal, opening)
+    if invocation.newer_fields and not isinstance(arguments, Outcome):
+        fields = [field for field in invocation.newer_fields if field.since_ms <= invocation.created_ms]
+        try:
+            check_fields(fields, invocation.body, definition.resolved()[0].as_body(*arguments))
+        except DroppedField as error:
+            return Outcome(error=error)
+    return arguments
+
+
+def _decode(
+    definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
+) -> tuple[list[Any], dict[str, Any]] | Outcome:
     parameters = definition.resolved()[0]
     try:
         if parameters.error_name is not None:

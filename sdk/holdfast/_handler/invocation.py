@@ -85,6 +85,8 @@ class Invocation(msgspec.Struct, eq=False):
     """The attempt that runs the invocation; None once it has ended."""
     trace: Trace | None = None
     """The position in its trace, if OpenTelemetry is in use."""
+    newer_fields: Sequence[ep.NewerField] = ()
+    """The fields that newer versions have added to this code's types."""
     _headers: Mapping[str, str] | None = None
     _trace_id: str = ""
 

@@ -1,4 +1,4 @@
-"""Compares JSON that one release wrote with a value of another release, whose type may have more fields.
+"""Compares JSON that one release wrote with a value of another release, whose type may have other fields.
 
 The value's own classes say which members are fields and what their defaults are, so this also works for state and
 signals, which have no declared type.
@@ -82,6 +82,26 @@ def _extends_object(old: Any, new: Any, members: Mapping[str, _Member]) -> bool:
         else members.get(name, unknown).has_default_value
         for name, member in now.items()
     )
+
+
+def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
+    """Yield the record, name and content of each member of the JSON ``data`` that ``value``, read from it, lacks."""
+    if _is_root_model(value):
+        value = value.root
+    if isinstance(data, list) and isinstance(value, _SEQUENCES):
+        for item, read in zip(cast("list[Any]", data), cast("list[Any]", value), strict=False):
+            yield from dropped_members(item, read)
+    elif isinstance(data, list) and isinstance(value, set | frozenset):
+        for read in {type(each): each for each in cast("set[Any]", value)}.values():
+            for item in cast("list[Any]", data):
+                yield from dropped_members(item, read)
+    elif isinstance(data, dict):
+        members = dict(_members(value))
+        for name, content in cast("dict[str, Any]", data).items():
+            if name in members:
+                yield from dropped_members(content, members[name].value)
+            else:
+                yield value, name, content
 
 
 def _is_root_model(value: Any) -> bool:

@@ -111,6 +111,11 @@ class Parameters:
         members = {name: msgspec.Raw(_convert(name, self._serdes[name].serialize, given[name])) for name in given}
         return msgspec.json.encode(members)
 
+    def as_body(self, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Return decoded arguments in the shape of the body: the only value, or all values by name."""
+        values = dict(self._declared.bind(*args, **kwargs).arguments)
+        return values if self._single is None else values.get(self._parameters[0].name)
+
     def in_query(self, url: str) -> str | None:
         """Return the name of a parameter that was mistakenly passed in the query string of ``url``, if any."""
         query = parse_qsl(url.partition("?")[2], keep_blank_values=True)

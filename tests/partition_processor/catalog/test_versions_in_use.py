@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from types import SimpleNamespace
 
@@ -91,7 +92,7 @@ def test_a_pinned_invocation_leaves_a_vacant_version_by_itself_only_if_it_has_re
     commands, vacant_since_ms, runs_on
 ):
     catalog = Catalog.of([version(1, choice=ROLLBACK), version(2, vacant_since_ms=vacant_since_ms)])
-    row = SimpleNamespace(id=b"id", target=target(), deployment="2", commands=commands)
+    row = SimpleNamespace(id=b"id", target=target(), deployment="2", commands=commands, last_failure=None)
     assert handler_of(row, catalog).deployment.id == runs_on
 
 
@@ -182,6 +183,27 @@ def test_a_rollback_after_an_outage_takes_over():
     fleet = Fleet(version(1), version(2))
     fleet.run(60)
     assert fleet.run(4, "1") == ["2", "1"]
+
+
+def with_result(*fields):
+    schema = json.dumps({"title": "Quote", "properties": {name: {} for name in fields}})
+    handler = replace(service().handlers[0], output=c.PayloadRule(json_schema=schema))
+    return replace(service(), handlers=(handler,))
+
+
+def test_a_version_that_has_added_a_field_stays_after_its_rollback_until_a_later_release():
+    fleet = Fleet(version(1, with_result("price")), version(2, with_result("price", "discount")))
+    fleet.run(400, "1")
+    assert fleet.removable() == []
+    fleet.rows["3"] = version(3, with_result("price", "discount"))
+    fleet.run(1, "1", "3")
+    assert fleet.removable() == ["2"]
+
+
+def test_an_old_version_keeps_its_call_if_the_result_has_gained_a_field():
+    old, new = version(1, with_result("price")), version(2, with_result("price", "discount"))
+    assert Catalog.of([old, new]).keeps_call(old, target(None))
+    assert not Catalog.of([old, new]).keeps_call(old, target("a"))
 
 
 def test_only_a_replaced_version_is_removable_and_only_after_its_time():

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
 from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.newer_fields import DroppedField
 from holdfast._handler.runners.loop import BusyLoop
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
@@ -36,6 +37,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import is_anyio_timeout
 from holdfast_proto.framing import MessageType
 from holdfast_proto.quantity import BadQuantity
+from holdfast_proto.workers import NEWER_FIELD
 
 logger = SdkLogger()
 
@@ -186,7 +188,7 @@ def error_message(
             related_command_type=error.command_type,
         )
     message = pb.ErrorMessage(
-        code=FAILED,
+        code=NEWER_FIELD if isinstance(error, DroppedField) else FAILED,
         message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
         stacktrace=utf8_safe(format_traceback(error)[-STACKTRACE_CHARACTERS_MAX:]),
         next_retry_delay=retry_ms,

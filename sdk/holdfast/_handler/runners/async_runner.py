@@ -21,6 +21,7 @@ from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.newer_fields import checking_fields
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop
@@ -53,6 +54,7 @@ class AsyncRunner:
         "_loop",
         "_main",
         "_must_yield",
+        "_newer_fields",
         "outcome",
     )
 
@@ -71,6 +73,7 @@ class AsyncRunner:
         self._cancellation: TaskCancellation | None = None
         self._must_yield = must_yield
         self._loop = InvocationLoop(invocation, clock)
+        self._newer_fields = invocation.newer_fields
         self._main: DurableTask[Any] | None = None
         self._ending: Outcome | None = None  # How the main task has ended, while the handler winds down.
         self._awaits_cancel = False  # The handler has failed, and ends by a cancellation that is still queued.
@@ -102,14 +105,14 @@ class AsyncRunner:
     def future(self, decode: Decode[T]) -> AsyncFuture[T]:
         loop = self._loop
         future: AsyncFuture[T] = AsyncFuture(loop=loop)  # type: ignore[abstract]  # see `context.Future`
-        future.decode = decode
+        future.decode = checking_fields(self._newer_fields, decode) if self._newer_fields else decode
         future.number = loop.last_number = loop.last_number + 1
         return future
 
     def signal_future(self, decode: Decode[T]) -> AsyncSignalFuture[T]:
         loop = self._loop
         future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=loop)  # type: ignore[abstract]
-        future.decode = decode
+        future.decode = checking_fields(self._newer_fields, decode) if self._newer_fields else decode
         future.number = loop.last_number = loop.last_number + 1
         return future
 

@@ -25,6 +25,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.newer_fields import checking_fields
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
@@ -60,6 +61,7 @@ class ThreadRunner:
         "_threads",
         "_wake",
         "_yielded",
+        "newer_fields",
         "outcome",
     )
 
@@ -76,6 +78,7 @@ class ThreadRunner:
         function: Callable[..., Any],
     ) -> None:
         self._invocation = invocation
+        self.newer_fields = invocation.newer_fields
         self._journal = journal
         self._calls = calls
         self._threads = threads
@@ -267,7 +270,7 @@ class BlockingFuture(DurableFuture[T]):
     """A future of a ``def`` handler."""
 
     def __init__(self, decode: Decode[T], runner: ThreadRunner) -> None:
-        self._decode = decode
+        self._decode = checking_fields(runner.newer_fields, decode) if runner.newer_fields else decode
         self._runner = runner
         self._done = False
         self._value: Any = None

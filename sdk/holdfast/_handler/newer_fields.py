@@ -1,0 +1,62 @@
+"""Keeps this code from acting on a value from which it has dropped a field that a newer version has added."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+import msgspec
+
+from holdfast._values.fields import dropped_members
+from holdfast._values.wire import Decode
+from holdfast.errors import InvalidValue
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+
+T = TypeVar("T")
+_EMPTY: tuple[Any, ...] = ([], {})
+"""What a field without a default in its schema may hold, since a default factory does not appear there."""
+
+
+class DroppedField(InvalidValue):
+    """The attempt fails, so that a version that has the field continues the invocation."""
+
+
+def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) -> None:
+    """Raise DroppedField if ``value``, which was read from ``content``, has lost one of ``fields``."""
+    suspects = [field for field in fields if not field.name.isascii() or field.name.encode() in content]
+    if not suspects:
+        return
+    try:
+        data = msgspec.json.decode(content)
+    except msgspec.DecodeError:
+        return  # Its serde has another format.
+    for record, name, member in dropped_members(data, value):
+        for field in suspects:
+            if field.name == name and _is_of_type(record, field.type) and not _is_default(member, field):
+                raise DroppedField(
+                    f"a value has the field `{name}`, which version {field.version} has added to {field.type} and this "
+                    "version would ignore. The invocation continues on a version that has the field"
+                )
+
+
+def checking_fields(fields: Iterable[ep.NewerField], decode: Decode[T]) -> Decode[T]:
+    """Return ``decode`` followed by `check_fields`."""
+
+    def checked(notification: pb.Notification) -> T:
+        value = decode(notification)
+        check_fields(fields, notification.value.content, value)
+        return value
+
+    return checked
+
+
+def _is_of_type(record: Any, title: str) -> bool:
+    """A TypedDict is read as a plain dict, which does not tell its type. The title of a generic has its arguments."""
+    kind: Any = record.__class__
+    names = kind.__name__.partition("[")[0], getattr(kind, "model_config", {}).get("title")
+    return kind is dict or title in names or title.partition("[")[0] in names
+
+
+def _is_default(member: Any, field: ep.NewerField) -> bool:
+    return member == msgspec.json.decode(field.default) if field.default else member in _EMPTY

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -68,6 +69,15 @@ def _credential_options(function: F) -> F:
             help=f"{help} [env {variable}].",
         )(function)  # fmt: skip
     return function
+
+
+def credential_environment() -> dict[str, str]:
+    """Return the environment for the SDK's `Credentials`, with the options applied. A token's file takes precedence."""
+    meta = click.get_current_context().meta
+    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
+    if meta.get(TOKEN_FILE):
+        environment.pop("HOLDFAST_TOKEN", None)
+    return environment
 
 
 def _address_option(function: F) -> F:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, connection_options
+from holdfast_cluster.cli.common.options import connection_options, credential_environment
 from holdfast_proto.installation import install_hint
 from holdfast_proto.text import Unreadable, file_path, host_port
 
@@ -76,10 +76,7 @@ def mcp(http: str | None, codec: str | None, log_level: str, address: str, **htt
     from holdfast_cluster.mcp.node_client import NodeClient
     from holdfast_cluster.mcp.stdio import serve_stdio
 
-    meta = click.get_current_context().meta
-    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
-    if meta.get(TOKEN_FILE):
-        environment.pop("HOLDFAST_TOKEN", None)  # As in the other commands, the file takes precedence.
+    environment = credential_environment()
     _set_up_logging(log_level.lower())
     try:
         credentials = Credentials.from_environment(environment)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import click
 
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, connection_options
+from holdfast_cluster.cli.common.options import connection_options, credential_environment
 from holdfast_proto.installation import install_hint
 from holdfast_proto.text import Unreadable, file_path, host_port, read
 
@@ -48,8 +47,7 @@ def run_source(
     from holdfast_cluster.sources.process import main
 
     set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
-    meta = click.get_current_context().meta
-    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
+    environment = credential_environment()
 
     def start() -> tuple[Source, ClusterClient]:
         client = ClusterClient(address, Credentials.from_environment(environment))

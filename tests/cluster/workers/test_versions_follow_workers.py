@@ -183,3 +183,22 @@ async def test_replicas_that_compute_the_time_at_their_start_are_one_version_and
         assert "same source files" not in caplog.text
         async with replica(limit=3).running():
             await until(lambda: f"version {first.version} has the same source files, but replica has" in caplog.text)
+
+
+async def test_status_does_not_count_calls_that_wait_for_a_full_worker_as_running(node):
+    service, release = Service("counted"), asyncio.Event()
+
+    @service.handler
+    async def job(ctx: Context) -> None:
+        await ctx.run(release.wait)
+
+    def running():
+        return sum(each["running_invocations"] for each in node.cli("status", "--json").json["partitions"])
+
+    async with worker(node, "counted-1", service, concurrency=2), Client(node.address) as client:
+        jobs = [await client.send(job) for _ in range(8)]
+        try:
+            await soon(lambda: running() == 2, "two run")
+        finally:
+            release.set()
+        await asyncio.gather(*(each.result() for each in jobs))

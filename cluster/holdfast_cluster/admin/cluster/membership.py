@@ -38,6 +38,8 @@ from holdfast_cluster.routing.admin_error import (
     Unavailable,
 )
 from holdfast_log.types import NotLeader, server_of
+from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
 
@@ -129,7 +131,7 @@ class ClusterAdmin:
         except NotLeader as error:
             raise NotPartitionLeader(error) from error
         voters = replica.members.voters.incoming
-        storage, reconciler = self._node.processors[number].storage, self._node.reconciler
+        reconciler = self._node.reconciler
         return pb.Partition(
             partition=number,
             leader=self._node.name,
@@ -145,7 +147,7 @@ class ClusterAdmin:
                 for name, member in sorted(progress.items())
             ],
             last_index=replica.last_index,
-            running_invocations=sum(1 for _ in storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX)),
+            running_invocations=count_running(self._node.processors[number], self._node.invokers.get(number)),
             going_on=reconciler.current_steps.get(number, "") if reconciler is not None else "",
         )
 
@@ -349,3 +351,10 @@ def merged(troubles: Iterable[pb.Trouble]) -> list[pb.Trouble]:
     return sorted(
         found.values(), key=lambda trouble: (trouble.kind, trouble.since_ms, trouble.service, trouble.handler)
     )
+
+
+def count_running(processor: PartitionProcessor, invoker: Invoker | None) -> int:
+    """Return how many invocations of a partition run. Only its leader can tell them from those that are queued."""
+    if invoker is not None and processor.is_leading:
+        return invoker.count_running()
+    return sum(1 for _ in processor.storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX))

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.admin.cluster.membership import RUNNING_COUNTED_MAX
+from holdfast_cluster.admin.cluster.membership import count_running
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_log.types import server_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.version import VERSION
 
@@ -19,7 +18,7 @@ def local_status(node: AdminNode) -> pb.StatusResponse:
         version=VERSION,
         node=node.name,
         cluster=node.cluster,
-        partitions=[_partition_status(number, found) for number, found in sorted(node.processors.items())],
+        partitions=[_partition_status(node, number, found) for number, found in sorted(node.processors.items())],
         started_at_ms=node.started_at_ms,
     )
 
@@ -32,7 +31,7 @@ async def add_other_processes(status: pb.StatusResponse, node: AdminNode, others
     status.partitions.sort(key=lambda each: each.partition)
 
 
-def _partition_status(number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
+def _partition_status(node: AdminNode, number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
     return pb.PartitionStatus(
         partition=number,
         leader=processor.is_leading,
@@ -41,5 +40,5 @@ def _partition_status(number: int, processor: PartitionProcessor) -> pb.Partitio
         commit_index=processor.log.commit_index,
         applied_index=processor.applied_index,
         durable_index=processor.durable_index,
-        running_invocations=sum(1 for _ in processor.storage.scan(t.RUNNING, b"", limit=RUNNING_COUNTED_MAX)),
+        running_invocations=count_running(processor, node.invokers.get(number)),
     )

@@ -130,7 +130,7 @@ def _row(partition: object) -> list[str]:
         partition.last_index,
         partition.commit_index - partition.applied_index,
         partition.applied_index - partition.durable_index,
-        partition.running_invocations,
     )
     role = "leader" if partition.leader else "follower"
-    return [str(partition.partition), role, *(f"{number:,}" for number in numbers)]
+    running = f"{partition.running_invocations:,}" if partition.leader else ""  # A follower's count includes the queue.
+    return [str(partition.partition), role, *(f"{number:,}" for number in numbers), running]

@@ -9,6 +9,9 @@ A session's call names the node that it is for, and the routes to that node are 
 
 A relayed session depends on two nodes, so the worker keeps trying the other routes, and drains it when one works.
 
+A starting worker sends its hellos only when it has tried to reach each node that is up. If it took work from the first
+at once, a change of leader could hand that work to a node that does not know this worker, and would start it again.
+
 A *worker* is an app that connects to the nodes instead of listening for them. A *session* is one long gRPC call over
 which a node starts *attempts*, single runs of handlers. *Seeds* are the addresses that the worker was given.
 """
@@ -36,7 +39,7 @@ from holdfast._worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import workers
-from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.text import one_line
 
@@ -49,6 +52,8 @@ BALANCER_TRIES_MAX = 24
 PAUSE_SECONDS_MAX = workers.RECONNECT_SECONDS_MAX / JITTER_MAX
 HURRIED_PAUSE_SECONDS_MAX = 0.4
 """The longest pause while the worker has steps. A leader that it does not reach soon starts them in another worker."""
+START_SECONDS_MAX = 10.0
+"""How long a starting worker takes no work because it is still connecting to some of the nodes."""
 PROVEN_SECONDS = 5.0
 """A session that lasts this long resets the back-off."""
 HELLO_TICKS = 4
@@ -99,8 +104,14 @@ class Connector(SessionHost):
         self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
         self._calls: set[asyncio.Task[CallFailed]] = set()  # The task of each session, also of replaced ones.
         self._stopping = False
+        self._untried: set[str] | None = None  # The nodes that a starting worker waits for; None until they are listed.
+        self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.following = asyncio.get_running_loop().create_task(self._follow_cluster())
         """Returns the reason if the cluster refuses this worker permanently, and is cancelled by `drain`."""
+
+    @property
+    def is_ready(self) -> bool:
+        return self._started.done() and super().is_ready
 
     async def drain(self, seconds: float) -> None:
         """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused.
@@ -108,6 +119,7 @@ class Connector(SessionHost):
         The worker keeps its sessions, and opens lost ones again, because any node may come to lead its attempts."""
         if not self._stopping:
             self._stopping = True
+            self._start()
             self.following.cancel()
             for session in self._sessions:
                 session.send_drain(stays=True)
@@ -144,7 +156,23 @@ class Connector(SessionHost):
             self._membership.nodes = {}  # Sessions that end are not opened again.
             return refusal
 
+    def _start(self) -> None:
+        if not self._started.done():
+            self._started.set_result(None)
+
+    def _note_try(self, node: str) -> None:
+        if self._untried is not None:
+            self._untried.discard(node)
+            if not self._untried:
+                self._start()
+
     def _follow_nodes(self) -> None:
+        if self._untried is None:
+            self._untried = set(self._membership.reachable)
+            if len(self._untried) > 1:
+                asyncio.get_running_loop().call_later(START_SECONDS_MAX, self._start)
+            else:
+                self._start()
         self._holders = {node: holder for node, holder in self._holders.items() if not holder.done()}
         for node in self._membership.nodes.keys() - self._holders.keys():
             self._holders[node] = asyncio.get_running_loop().create_task(self._hold_session(node))
@@ -156,6 +184,7 @@ class Connector(SessionHost):
         while node in self._membership.nodes and not self._has_drained:
             started_at = loop.time()
             link = await self._open_first(node, self._routes(node, relay))
+            self._note_try(node)
             if isinstance(link, str):
                 reason = link
             else:
@@ -280,6 +309,10 @@ class Connector(SessionHost):
             call.on_message = receive_hello
             if self._stopping:
                 session.send_drain(stays=True)
+            if not self._started.done():
+                await asyncio.wait((self._started, ended), return_when=asyncio.FIRST_COMPLETED)
+            if not ended.done():
+                attach_session(session, call)
             await _exchange_heartbeats(session, call, ended)
             return ended.result()
 

@@ -21,7 +21,7 @@ from holdfast._schedule_inputs import with_encoded_inputs
 from holdfast._sdk_logger import SdkLogger
 from holdfast._session import Handlers, Session
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.grpc_wire import Code, GrpcCall, attach_session
+from holdfast_proto.grpc_wire import Code, GrpcCall
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.session import SessionViolation
 
@@ -114,7 +114,9 @@ class SessionHost(ABC):
         """End a session's call from this side."""
 
     def _run_session(self, call: GrpcCall, on_end: Callable[[Code, str], None] | None = None) -> Session:
-        """Run a session for as long as the gRPC call is open. ``on_end`` is called once, with the call's status."""
+        """Run a session for as long as the gRPC call is open. ``on_end`` is called once, with the call's status.
+
+        The session sends nothing until the caller has passed it to `attach_session`."""
         loop = asyncio.get_running_loop()
         session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
         session.draining = self._draining
@@ -155,7 +157,6 @@ class SessionHost(ABC):
             heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, send_heartbeat)
 
         call.on_message, call.on_end = receive, end
-        attach_session(session, call)
         return session
 
     def release_sockets(self) -> None:

@@ -251,7 +251,9 @@ class WorkersServicer:
         if not self._node.router.alone and self._node.metadata is not None:
             rows = self._node.metadata.view.nodes.values()
             nodes |= {row.name: row.addresses.grpc for row in rows if row.state is not NodeState.REMOVED}
-        return pb.ListNodesResponse(nodes=nodes)
+        relay = self.relay
+        reachable = [name for name in nodes if name == self._node.name or (relay is not None and relay.reaches(name))]
+        return pb.ListNodesResponse(nodes=nodes, reachable=reachable)
 
     async def _deployment(self, deployment_id: str, context: Context) -> Deployment:
         """Return a version's deployment, or abort the call if it is unknown or the token may not serve it."""

@@ -56,6 +56,8 @@ class Membership:
         """The id of the version's deployment; empty until it is registered."""
         self.nodes: Mapping[str, str] = {}
         """The gRPC address of each node, by name; empty if the cluster does not know it."""
+        self.reachable: frozenset[str] = frozenset()
+        """The nodes that were up at the last poll; empty if the cluster does not say."""
         self.on_nodes: Callable[[], None] = lambda: None
         self._dialer = dialer
         self._version, self._source, self._ramp = release
@@ -109,7 +111,7 @@ class Membership:
             has_succeeded = True
             on_success()
             self._back_off.reset()
-            self.nodes = dict(listed.nodes)
+            self.nodes, self.reachable = dict(listed.nodes), frozenset(listed.reachable)
             self.on_nodes()
             await asyncio.sleep(POLL_SECONDS_MIN)
             with contextlib.suppress(TimeoutError):

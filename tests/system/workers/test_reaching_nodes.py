@@ -81,6 +81,26 @@ async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_th
         await soon(lambda: not listed(node, "relayed"), "the relayed sessions end with the worker")
 
 
+async def test_a_starting_worker_takes_no_work_while_it_is_still_connecting_to_a_node(cluster, monkeypatch):
+    """That node could become the leader, and would not find the worker's steps."""
+    node, go = node_of(cluster, 0), asyncio.Event()
+
+    async def connect_slowly(dialer, target, seconds_max, connect=Dialer.connect):
+        if target == cluster.grpc[2]:
+            await go.wait()
+        return await connect(dialer, target, seconds_max)
+
+    monkeypatch.setattr(Dialer, "connect", connect_slowly)
+    monkeypatch.setattr("holdfast._connector.START_SECONDS_MAX", 1000)
+    endpoint = Endpoint([labelled("starting", "a")], version="starting", connect=node.address)
+    async with endpoint.running():
+        await until(lambda: sum(session.ready for session in endpoint._servicer._sessions) == 2)
+        assert (await asyncio.to_thread(listed, node, "starting"), endpoint.is_ready) == ([], False)
+        go.set()
+        await has_sessions(node, "starting", cluster.names)
+        assert endpoint.is_ready
+
+
 @pytest.fixture
 def blocked(monkeypatch):
     """The addresses that workers can't reach."""

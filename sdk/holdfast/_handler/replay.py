@@ -199,12 +199,13 @@ class TracedJournal(Journal):
         depth: int = 1,
         mark: bytes = b"",
         draws: bytes = b"",
+        value: Any = None,
     ) -> bytes | None:
         is_output = code == MessageType.OUTPUT  # The handler's code does not issue this command itself.
         body = message if isinstance(message, bytes) else message.SerializeToString()
         line = Line(describe(code, body), "" if is_output else caller())
         self.lines.append(line)
-        recorded = super().command(code, message, mark=mark)
+        recorded = super().command(code, message, mark=mark, value=value)
         if recorded is not None:
             if code == MessageType.RUN:
                 self._compare_draws(line, recorded, draws)

@@ -85,3 +85,24 @@ async def test_what_a_canary_has_written_waits_after_its_rollback_for_a_release_
             assert [await each.result() for each in (unbegun, idle, begun)] == [80] * 3
             await command(node, "invocations", "resume", total.id, "--on", "latest")
             assert await total.result() == 80
+
+
+async def test_a_sleeper_moves_to_a_version_that_has_added_a_field_with_a_default(node):
+    def release(kind):
+        cart = VirtualObject("added")
+
+        @cart.handler
+        async def keep(ctx: ObjectContext) -> bool:
+            ctx.set("order", kind("tea"))
+            await ctx.signal("go", str)
+            return kind is NEW
+
+        return cart
+
+    async with Client(node.address) as client, asyncio.timeout(60):
+        async with worker(node, "added-1", release(OLD)):
+            sent = await client.send_by_name("added", "keep", key="a")
+            await soon(lambda: "signal 'go'" in node.done("invocations", "why", sent.id), "it has begun")
+        async with worker(node, "added-2", release(NEW)):
+            await client.signal(sent.id, "go", "now")
+            assert await sent.result()

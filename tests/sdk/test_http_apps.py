@@ -102,6 +102,19 @@ def identity(path: Path, seconds_ahead: float = 0) -> RequestIdentity:
     return RequestIdentity(str(path), lambda: time.time() + seconds_ahead)
 
 
+async def test_the_requests_of_a_replaced_leader_are_refused_for_a_while(monkeypatch) -> None:
+    app = asgi.app([box], log_level=None)
+
+    async def status(log: int, term: int) -> int:
+        return (await post(app, PATH, [opening(log=log, term=term)])).status
+
+    leaders = [(1, 1), (1, 2), (1, 1), (1, 2), (2, 1), (0, 0)]
+    assert [await status(*leader) for leader in leaders] == [200, 200, 503, 200, 200, 200]
+    monkeypatch.setattr("holdfast._http.leader_terms.REMEMBERED_SECONDS", 0)
+    assert await status(1, 1) == 200
+    await app.close()
+
+
 async def test_only_requests_signed_for_this_path_key_and_time_are_served(tmp_path: Path) -> None:
     old, new, other = (identity(tmp_path / name) for name in ("old", "new", "other"))
     app = asgi.app([box], identity_keys=f"{old.public_key}, {new.public_key}", log_level=None)

@@ -30,6 +30,7 @@ from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast._http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
 from holdfast._http.identity import IdentityKeys
+from holdfast._http.leader_terms import LeaderTerms
 from holdfast._http.listeners import POLL_SECONDS, Listeners
 from holdfast._http.messages import (
     REQUEST_SECONDS_MAX,
@@ -113,6 +114,7 @@ class Application:
         self._environment: AttemptEnvironment | None = None
         self._threads: list[WorkerThreads] = []
         self._listeners = Listeners()
+        self._terms = LeaderTerms()
         self._requests: set[AttemptRequest] = set()
         self._poll: asyncio.TimerHandle | None = None  # while requests are open
 
@@ -200,7 +202,7 @@ class Application:
         head = RequestHead(definition, is_bidirectional, _number(headers, binding.LOG_LEVEL_HEADER), signed_key)
         # Each request gets its own copy, because any node may have sent it.
         environment = self._shared_environment().for_node(suspends_eagerly=not is_bidirectional)
-        request = AttemptRequest(head, environment, self._request_bytes_max, self._frame_bytes_max)
+        request = AttemptRequest(head, environment, self._terms, self._request_bytes_max, self._frame_bytes_max)
         self._requests.add(request)
         if self._poll is None or environment.steps.is_draining:
             self._watch_server(environment.steps)

@@ -25,6 +25,7 @@ from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.steps.at_most_once import withdrawal_frame
 from holdfast._http.identity import UNAUTHORIZED
+from holdfast._http.leader_terms import LeaderTerms
 from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send, response_body, response_start
 from holdfast._session import CONGESTED_BYTES
 from holdfast._session_host import STEP_HEARTBEAT_SECONDS
@@ -62,8 +63,14 @@ class AttemptRequest:
     """Passes the frames of a request to an `Attempt`, and is the `AttemptSink` that writes the response."""
 
     def __init__(
-        self, head: RequestHead, environment: AttemptEnvironment, request_bytes_max: int, frame_bytes_max: int
+        self,
+        head: RequestHead,
+        environment: AttemptEnvironment,
+        terms: LeaderTerms,
+        request_bytes_max: int,
+        frame_bytes_max: int,
     ) -> None:
+        self._terms = terms
         self._head = head
         self._environment = environment
         self._loop = environment.loop
@@ -171,6 +178,8 @@ class AttemptRequest:
             raise Refused(415, f"protocol version {opening.protocol_version}, this SDK supports {PROTOCOL_VERSION}")
         if head.signed_key not in (None, opening.key):
             raise Refused(UNAUTHORIZED, "the request was signed for another key")
+        if not self._terms.observe(opening.log, opening.term):
+            raise Refused(503, "another node leads the partition now")
         if opening.predecessor:
             raise ProtocolError("calls are not pipelined over HTTP")
         attempt = Attempt(head.definition, opening, self, self._environment, self._frame_bytes_max, head.log_level)

@@ -101,6 +101,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, 
 from holdfast_partition_processor.model.command import Invoke
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.model.history import HISTORY_START
+from holdfast_partition_processor.model.release import WORKER_ROSTER_FORMAT
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
@@ -440,7 +441,10 @@ class Node:
         if self._fabric is not None:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
             self.maintenance.others = NodeRequests(self._fabric.links, self._answer_node)
-            self._workers.relay = Relay(self._fabric.links, self.sessions)
+            format_of = self.log.format_of
+            self._workers.relay = Relay(
+                self._fabric.links, self.sessions, lambda node: format_of(node) >= WORKER_ROSTER_FORMAT
+            )
             if self._siblings is not None:
                 self._siblings.others = self.maintenance.others
         self.deployments.start()

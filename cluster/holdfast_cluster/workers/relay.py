@@ -7,6 +7,9 @@
 Messages pass through unparsed. Each direction of a tunnel has a window, so a slow worker fills neither the relaying
 node's memory nor the link that forwarded requests share.
 
+Nodes also tell each other which workers they have. A worker that has reached a linked node can reach this one through
+it, so a leader waits for that worker before it concludes that nobody has an invocation's steps.
+
 A *worker* is a process of an app that dials the cluster, and a *session* is the stream on which one node has it run
 handlers.
 """
@@ -24,6 +27,9 @@ from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSession
 
 WINDOW_BYTES = 2 * 1024 * 1024
 """A sender pauses while this many bytes are unacknowledged. Its last message may overdraw the window."""
+ROSTER_SECONDS = 1.0
+"""How often a node that has workers names them to the others."""
+ROSTER_VALID_SECONDS = 2.5 * ROSTER_SECONDS
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True):
@@ -49,8 +55,12 @@ class _Close(_Message, frozen=True, tag=4):
     reason: str
 
 
+class _Roster(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    workers: dict[str, list[str]]  # by the address of their version
+
+
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Open | _Data | _Consumed | _Close).decode
+_decode = msgspec.msgpack.Decoder(_Open | _Data | _Consumed | _Close | _Roster).decode
 
 _Key = tuple[str, int, bool]
 """The other node, the tunnel's number, and whether this node is the relaying one."""
@@ -115,12 +125,30 @@ class Tunnel:
 class Relay:
     """Opens tunnels to other nodes, and turns theirs into sessions. Implements `LinkReceiver`."""
 
-    def __init__(self, links: Links, sessions: EndpointSessions) -> None:
+    def __init__(self, links: Links, sessions: EndpointSessions, reads_rosters: Callable[[str], bool]) -> None:
+        """``reads_rosters`` returns whether a node's release understands a list of workers."""
+        self._reads_rosters = reads_rosters
         self._links = links
         self._sessions = sessions
         self._numbers = itertools.count(1)
         self._tunnels: dict[_Key, Tunnel] = {}
         links.listen(Channel.WORKERS, self)
+        self._send_roster()
+
+    def _send_roster(self) -> None:
+        if self._sessions.is_stopping:
+            return
+        asyncio.get_running_loop().call_later(ROSTER_SECONDS, self._send_roster)
+        pools = self._sessions.worker_pools
+        if workers := {address: names for address, pool in pools.items() if (names := pool.responsive_workers())}:
+            payload = _encode(_Roster(workers))
+            for node in filter(self._reads_rosters, list(self._links.connected)):
+                self._links.send(node, Channel.WORKERS, [payload])
+
+    def _read_roster(self, roster: _Roster) -> None:
+        for address, names in roster.workers.items():
+            if (pool := self._sessions.worker_pools.get(address)) is not None:
+                pool.expect_workers(names, ROSTER_VALID_SECONDS)
 
     def reaches(self, node: str) -> bool:
         return node in self._links.connected
@@ -143,6 +171,9 @@ class Relay:
     def on_messages(self, node: str, payloads: Sequence[bytes]) -> None:
         for payload in payloads:
             message = _decode(payload)
+            if isinstance(message, _Roster):
+                self._read_roster(message)
+                continue
             key = (node, message.number, not message.from_relay)
             if isinstance(message, _Open):
                 self._accept(Tunnel(self._links, key, self._tunnels), node, message)

@@ -28,8 +28,8 @@ from holdfast_proto.session import Session, SessionStream
 
 ANSWER_SECONDS_MAX = 5.0
 """How long a process may take to answer. After that, no search waits for it until it has answered."""
-SEARCH_SECONDS_MAX = 5.0
-"""How long a search waits for processes that are still connecting."""
+SEARCH_SECONDS_MAX = 20.0
+"""How long a search waits at most for processes that are still connecting. `Sessions` usually gives up sooner."""
 POLL_SECONDS = 0.05
 WITHDRAWN = 499
 _FOUND = encode_frame(MessageType.END, b"")

@@ -70,6 +70,8 @@ SUSPECTS_FORMAT = 4
 """From this format on, a crash uses up attempts only of the invocation that is blamed for it."""
 ENDINGS_FORMAT = 4
 """Introduced deadlines, failure handlers and `Unwind`."""
+WORKER_ROSTER_FORMAT = 4
+"""Introduced the message in which a node names its workers to the others."""
 DETACHED_STEPS_FORMAT = 4
 """Introduced `Invocation.may_have_detached_steps`, and the withdrawal of one particular token of a step's start."""
 SIGNAL_RECORDS_FORMAT = 4

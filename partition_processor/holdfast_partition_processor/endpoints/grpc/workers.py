@@ -18,7 +18,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_proto.session import Limits, Session, SessionViolation, StreamUser
@@ -214,6 +214,16 @@ class WorkerPool:
     def expect_earlier_workers(self) -> None:
         """Give the workers that this node had before it started their time to reconnect, from now on."""
         self._expect(EARLIER_WORKERS, RECONNECT_SECONDS)
+
+    def responsive_workers(self) -> list[str]:
+        """Return the names of the workers that would answer a search for steps."""
+        staying = (each for each in self.sessions if each.mux.drain_stays or not each.mux.peer_is_draining)
+        return [each.name for each in staying if each.mux.ready and each.ended is None and not each.is_stalled]
+
+    def expect_workers(self, names: Iterable[str], seconds: float) -> None:
+        """Wait up to ``seconds`` for those of these workers that have no session here, but have one elsewhere."""
+        for name in set(names).difference(each.name for each in self.sessions if each.mux.ready):
+            self._expect(name, max(seconds, self._expected.get(name, 0)))
 
     def begin_stop(self) -> None:
         """Workers that may still be reconnecting stay missing from now on."""

@@ -37,7 +37,7 @@ def newer_fields(deployments: Iterable[Deployment]) -> dict[str, list[ep.NewerFi
     found: dict[str, dict[tuple[str, str], ep.NewerField]] = {}
     for old, new in sorted(pairs.values(), key=lambda pair: pair[1].created_at_ms):
         for kind, name, default in _added(schemas[old.id], schemas[new.id]):
-            version = version_at(new.address)
+            version = version_at(new.address) or ""
             field = ep.NewerField(type=kind, name=name, default=default, version=version, since_ms=new.created_at_ms)
             found.setdefault(old.id, {}).setdefault((kind, name), field)
     return {id: list(fields.values()) for id, fields in found.items()}

@@ -89,11 +89,13 @@ def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
     if _is_root_model(value):
         value = value.root
     if isinstance(data, list) and isinstance(value, _SEQUENCES):
-        for item, read in zip(cast("list[Any]", data), cast("list[Any]", value), strict=False):
+        items, values = cast("tuple[list[Any], Any]", (data, value))
+        for item, read in zip(items, values, strict=False):
             yield from dropped_members(item, read)
     elif isinstance(data, list) and isinstance(value, set | frozenset):
-        for read in {type(each): each for each in cast("set[Any]", value)}.values():
-            for item in cast("list[Any]", data):
+        items, values = cast("tuple[list[Any], Any]", (data, value))
+        for read in {each.__class__: each for each in values}.values():
+            for item in items:
                 yield from dropped_members(item, read)
     elif isinstance(data, dict):
         members = dict(_members(value))
@@ -111,8 +113,8 @@ def _is_root_model(value: Any) -> bool:
 def _members(value: Any) -> Iterator[tuple[str, _Member]]:
     """Yield the fields of a record or the entries of a mapping, by their names in JSON."""
     kind: Any = value.__class__
-    if isinstance(value, Mapping):
-        for key, member in cast("Mapping[Any, Any]", value).items():
+    if issubclass(value.__class__, Mapping):
+        for key, member in value.items():
             yield str(getattr(key, "value", key)), _Member(member)
     elif fields := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
         for name, field in fields.items():

@@ -20,10 +20,11 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.ids import derived_fresh_id, invocation_id_of, partition_key_of
+from holdfast_partition_processor.model.ids import callee_fresh_id, invocation_id_of, partition_key_of
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -99,9 +100,7 @@ def call(number: int) -> Records:
     invocation_id = fresh(number)
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     yield (c.Effects(invocation_id, 1, (CALL,), "dp_1"),)
-    yield (
-        c.Effects(bytes(8) + derived_fresh_id(invocation_id, 1, _index_of(number, 4))[8:], 1, (OUTPUT, END), "dp_1"),
-    )
+    yield (c.Effects(bytes(8) + _first_callee(invocation_id, GREET)[8:], 1, (OUTPUT, END), "dp_1"),)
     yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
 
 
@@ -115,7 +114,7 @@ def send(number: int) -> Records:
     sent = c.StoredFrame(M.ONE_WAY_CALL, command.SerializeToString(), c.ResolvedCall(target, 0, DAY_MS))
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     yield (c.Effects(invocation_id, 1, (sent, OUTPUT, END), "dp_1"),)
-    callee = invocation_id_of(target, None, derived_fresh_id(invocation_id, 1, _index_of(number, 3)))
+    callee = _first_callee(invocation_id, target)
     yield (c.Effects(callee, 1, (OUTPUT, END), "dp_1"),)
 
 
@@ -144,15 +143,15 @@ def checkout(number: int) -> Records:
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=order.content)
         yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal.SerializeToString()),)),)
     yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.CALL, CALL.body, c.ResolvedCall(stock, 0, DAY_MS)),)),)
-    callee = invocation_id_of(stock, None, derived_fresh_id(invocation_id, 1, _index_of(number, 12)))
+    callee = _first_callee(invocation_id, stock)
     yield (c.Effects(callee, 1, (GET, SET, OUTPUT, END), "dp_1"),)
     output = c.StoredFrame(M.OUTPUT, pb.OutputCommandMessage(value=order).SerializeToString())
     yield (c.Effects(invocation_id, 1, (SET, output, END)),)
 
 
-def _index_of(number: int, records: int) -> int:
-    """Return the log index at which `batches` starts invocation ``number`` of a workload with ``records`` records."""
-    return number // IN_FLIGHT * records + 1
+def _first_callee(caller: bytes, target: c.Target) -> bytes:
+    """Return the id that the state machine gives to the first call that ``caller`` makes."""
+    return invocation_id_of(target, None, callee_fresh_id(caller, FIRST_RUN, task=0, rank=1, target=target))
 
 
 WORKLOADS: dict[str, tuple[Callable[[int], Records], float | None]] = {

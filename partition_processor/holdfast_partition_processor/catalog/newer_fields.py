@@ -75,13 +75,29 @@ def _added(
 def _parse(text: str) -> _Schema:
     try:
         schema = json.loads(text)
-        records = {schema.get("title", ""): schema, **schema.get("$defs", {})}
+        inline = {each["title"]: each for each in _parts(schema) if "properties" in each and "title" in each}
+        records = {**inline, schema.get("title", ""): schema, **schema.get("$defs", {})}
         types = {key: _fields_of(each) for key, each in records.items() if key and "properties" in each}
         root = schema.get("$ref", "").rpartition("/")[2] or schema.get("title", "")
     except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
         return _Schema("", {})
     names = {key: str(records[key].get("title", key)) for key in types}
     return _Schema(names.get(root, ""), {names[key]: fields for key, fields in types.items()})
+
+
+def _parts(schema: Any) -> Iterator[Any]:
+    """Yield a schema and all that it contains. A pydantic model in another type stands in place, not in ``$defs``."""
+    if not issubclass(schema.__class__, dict):  # A schema may also be true or false.
+        return
+    yield schema
+    for keyword in ("items", "additionalProperties"):
+        yield from _parts(schema.get(keyword))
+    for keyword in ("anyOf", "oneOf", "allOf", "prefixItems"):
+        for each in schema.get(keyword, ()):
+            yield from _parts(each)
+    for keyword in ("properties", "patternProperties", "$defs"):
+        for each in schema.get(keyword, {}).values():
+            yield from _parts(each)
 
 
 def _fields_of(record: Any) -> _Fields:

@@ -24,7 +24,8 @@ class DroppedField(InvalidValue):
 
 def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) -> None:
     """Raise DroppedField if ``value``, which was read from ``content``, has lost one of ``fields``."""
-    suspects = [field for field in fields if not field.name.isascii() or field.name.encode() in content]
+    text = _folded(content)
+    suspects = [field for field in fields if not field.name.isascii() or _folded(field.name.encode()) in text]
     if not suspects:
         return
     try:
@@ -33,7 +34,8 @@ def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) ->
         return  # Its serde has another format.
     for record, name, member in dropped_members(data, value):
         for field in suspects:
-            if field.name == name and _is_of_type(record, field.type) and not _is_default(member, field):
+            is_named = _folded(field.name.encode()) == _folded(name.encode())
+            if is_named and _is_of_type(record, field.type) and not _is_default(member, field):
                 raise DroppedField(
                     f"a value has the field `{name}`, which version {field.version} has added to {field.type} and this "
                     "version would ignore. The invocation continues on a version that has the field"
@@ -49,6 +51,11 @@ def checking_fields(fields: Iterable[ep.NewerField], decode: Decode[T]) -> Decod
         return value
 
     return checked
+
+
+def _folded(text: bytes) -> bytes:
+    """Remove case and separators: a model may accept ``discount_cents`` while its schema has ``discountCents``."""
+    return text.lower().translate(None, b"_-")
 
 
 def _is_of_type(record: Any, title: str) -> bool:

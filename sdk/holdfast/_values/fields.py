@@ -98,7 +98,7 @@ def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
             for item in items:
                 yield from dropped_members(item, read)
     elif isinstance(data, dict):
-        members = dict(_members(value))
+        members = dict(_other_input_names(value)) | dict(_members(value))
         for name, content in cast("dict[str, Any]", data).items():
             if name in members:
                 yield from dropped_members(content, members[name].value)
@@ -108,6 +108,16 @@ def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
 
 def _is_root_model(value: Any) -> bool:
     return getattr(value.__class__, "__pydantic_root_model__", False)
+
+
+def _other_input_names(value: Any) -> Iterator[tuple[str, _Member]]:
+    """Yield the fields of a pydantic type by the names under which it may read them, besides those that it writes."""
+    kind: Any = value.__class__
+    fields: Any = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    for name, field in fields.items():
+        for alias in (name, *getattr(field.validation_alias, "choices", [field.validation_alias])):
+            if isinstance(alias, str):
+                yield alias, _Member(getattr(value, name, None))
 
 
 def _members(value: Any) -> Iterator[tuple[str, _Member]]:

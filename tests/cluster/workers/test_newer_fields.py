@@ -3,7 +3,9 @@
 import asyncio
 from dataclasses import field, make_dataclass
 
+import pydantic
 import pytest
+from pydantic.alias_generators import to_camel
 
 from holdfast import Client, Context, ObjectContext, Service, VirtualObject
 from tests.cluster.real_node import start_node
@@ -106,3 +108,46 @@ async def test_a_sleeper_moves_to_a_version_that_has_added_a_field_with_a_defaul
         async with worker(node, "added-2", release(NEW)):
             await client.signal(sent.id, "go", "now")
             assert await sent.result()
+
+
+async def test_a_model_is_guarded_wherever_it_is_nested_and_under_each_spelling_of_a_field(node):
+    config = pydantic.ConfigDict(alias_generator=to_camel, populate_by_name=True)
+    reduced = {"discountCents": 20}
+    bodies = {
+        "listed": [reduced],
+        "optional": reduced,
+        "keyed": {"a": reduced},
+        "in_dataclass": {"line": reduced},
+        "by_name": {"discount_cents": 20},
+        "below_a_name": {"first_line": reduced},
+    }
+
+    def release(**added):
+        def line(title):
+            return pydantic.create_model(title, __config__=config, name=(str, ""), **added)
+
+        kinds = {
+            "listed": list[line("Listed")],
+            "optional": line("Optional") | None,
+            "keyed": dict[str, line("Keyed")],
+            "in_dataclass": make_dataclass("Basket", [("line", line("Inner"))]),
+            "by_name": line("Named"),
+            "below_a_name": pydantic.create_model("Outer", __config__=config, first_line=(line("Below"), ...)),
+        }
+        service = Service("models")
+        for name, kind in kinds.items():
+
+            async def read(ctx: Context, value: kind) -> bool:
+                return "discount_cents=20" in repr(value)
+
+            service.handler(name=name)(read)
+        return service
+
+    async with (
+        worker(node, "models-1", release()),
+        worker(node, "models-2", release(discount_cents=(int, 0)), ramp=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        results = await asyncio.gather(*(client.call_by_name("models", *each) for each in bodies.items()))
+        assert dict(zip(bodies, results, strict=True)) == dict.fromkeys(bodies, True)

@@ -1397,10 +1397,13 @@ class CheckJournal(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     STARTED_STEPS_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
+    IS_ROLLBACK_FIELD_NUMBER: _builtins.int
     is_suspended: _builtins.bool
     """the handler has come to a wait, and nothing that it awaits has arrived"""
     has_failed: _builtins.bool
     """the handler has failed since its last command"""
+    is_rollback: _builtins.bool
+    """this code is older than the version that the invocation is on"""
     @_builtins.property
     def open(self) -> Global___Open: ...
     @_builtins.property
@@ -1422,10 +1425,11 @@ class CheckJournal(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         started_steps: _abc.Iterable[_builtins.int] | None = ...,
         has_failed: _builtins.bool = ...,
+        is_rollback: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_failed", b"has_failed", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_failed", b"has_failed", "is_rollback", b"is_rollback", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,7 +35,9 @@ class CheckFailed(Exception):
     """The process has not answered. The message says why."""
 
 
-def request_frames(host: InvokerHost, row: Invocation, newer_fields: Iterable[ep.NewerField] = ()) -> bytes:
+def request_frames(
+    host: InvokerHost, row: Invocation, newer_fields: Iterable[ep.NewerField] = (), *, is_rollback: bool = False
+) -> bytes:
     """Return CheckJournal, Start and the journal of an invocation's current row."""
     text_id, target = encode_invocation_id(row.id), row.target
     key = split(target.key)[1] if target.key else ""
@@ -53,7 +55,7 @@ def request_frames(host: InvokerHost, row: Invocation, newer_fields: Iterable[ep
     )
     journal = host.read_journal(row.id, row.journal_length)
     assert journal is not None, "an unfinished invocation has its journal"
-    request = ep.CheckJournal(open=opening, has_failed=row.retry_count > row.unreached)
+    request = ep.CheckJournal(open=opening, has_failed=row.retry_count > row.unreached, is_rollback=is_rollback)
     if row.waiting is not None and not (row.status is Status.PAUSED and _has_arrived(row, row.waiting, journal)):
         request.is_suspended = True
         request.waiting_signals.extend(row.waiting.signals)

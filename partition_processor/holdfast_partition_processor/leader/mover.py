@@ -262,7 +262,7 @@ class Mover:
         elif new.deployment.http is not None:
             self._refuse(row, new.deployment, "it is served over HTTP, where nodes can't have a journal checked")
         else:
-            return self._plan_check(row, new.deployment, stay)
+            return self._plan_check(row, old.deployment, new.deployment, stay)
         return None
 
     def _old_worker_may_continue(self, row: Invocation, source: Deployment) -> bool:
@@ -272,7 +272,7 @@ class Mover:
             return bool(connected) or are_more_expected
         return any(not session.peer_is_draining for session in connected)
 
-    def _plan_check(self, row: Invocation, target: Deployment, stay: Stay) -> _Move | None:
+    def _plan_check(self, row: Invocation, source: Deployment, target: Deployment, stay: Stay) -> _Move | None:
         connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
         is_unchanged = stay.session in connected and stay.journal_length == row.journal_length
         if stay.target_id == target.id and (is_unchanged or stay.unanswered) and self._loop.time() < stay.until:
@@ -284,7 +284,8 @@ class Mover:
             return None
         session = min(able, key=lambda each: (each.is_held_up, len(each.streams)))
         newer_fields = self._catalog().newer_fields.get(target.id, ())
-        return _Move(row, target, session, request_frames(self._host, row, newer_fields))
+        is_rollback = _first_seen_ms(target) < _first_seen_ms(source)
+        return _Move(row, target, session, request_frames(self._host, row, newer_fields, is_rollback=is_rollback))
 
     # ------------------------------------------------------------ moving
 
@@ -379,6 +380,11 @@ def has_same_shape(old: ResolvedHandler, new: ResolvedHandler) -> bool:
     """Return whether two versions of a service declare that they can replay each other's journals."""
     shape = dict(old.service.metadata).get(JOURNAL_SHAPE_METADATA)
     return bool(shape) and (JOURNAL_SHAPE_METADATA, shape) in new.service.metadata
+
+
+def _first_seen_ms(version: Deployment) -> int:
+    """A version that was removed and has returned is created anew, but keeps the time at which it was the newest."""
+    return min(version.created_at_ms, version.newest_at_ms)
 
 
 def _sources(catalog: Catalog) -> Iterator[str]:

@@ -1,7 +1,8 @@
 """Answers a node's CheckJournal: whether this code can continue an invocation that another version has begun.
 
 The journal must replay. Nobody looks at the result before the invocation moves, so a replay is also refused if it hides
-a change of meaning: the handler no longer waits for the same signals, or would repeat a step that may run at most once.
+a change of meaning: the handler no longer waits for the same signals, would repeat a step that may run at most once, or
+predates a patch that the invocation has taken.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.journal.mismatch import PATCHED, without_advice
 from holdfast._handler.replay import End, Replay, TracedJournal
+from holdfast._handler.task_random import MARKER as TASK_MARKER
 from holdfast._values.wire import utf8_safe
 from holdfast.codec import MARK, CodecFailed
 from holdfast.errors import InvalidValue
@@ -27,6 +29,8 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
 DIFFERENCE_CHARACTERS_MAX = 1_000
 _LINES_WITHOUT_VALUES = 3
 """The first lines of a mismatch name the commands and their places. Later ones show values, which a codec hides."""
+_SDK_MARKERS = (TASK_MARKER, "(undo ", "(threads of ")
+"""How the names of the patch markers begin that the SDK records for itself."""
 
 
 class JournalCheck:
@@ -81,6 +85,9 @@ class JournalCheck:
             return "\n".join(without_advice(message).split("\n")[: _LINES_WITHOUT_VALUES if self._has_codec else None])
         if end == "failed" and (failure := self._new_failure()):
             return failure
+        # Later code that does not ask has kept only the new path. Earlier code has only the old one.
+        if self._request.is_rollback and (changes := self._journal.ignored_patches()):
+            return f'it has taken the new path of ctx.patched("{changes[0]}"), which this earlier code does not have'
         if self._journal.has_unrecorded_draws:
             return (
                 "it has used ctx.uuid() or ctx.random, and began under an SDK that recorded too little to tell whether "
@@ -123,12 +130,21 @@ class JournalCheck:
 class _CheckedJournal(TracedJournal):
     """Notes what the handler waits for at the end, and keeps the handler's log lines out of the worker's log."""
 
-    __slots__ = ("suspended_on", "unread")
+    __slots__ = ("_asked", "suspended_on", "unread")
 
     def __init__(self, invocation_id: str, command_bytes_max: int) -> None:
         super().__init__(invocation_id, command_bytes_max)
         self.suspended_on = pb.SuspensionMessage()
         self.unread: set[str] = set()
+        self._asked: set[str] = set()
+
+    def patched(self, change: str) -> bool:
+        self._asked.add(change)
+        return super().patched(change)
+
+    def ignored_patches(self) -> list[str]:
+        """Return the recorded changes that the handler has passed without asking for them."""
+        return [name for name in self._patches if name not in self._asked and not name.startswith(_SDK_MARKERS)]
 
     @property
     def replaying(self) -> bool:

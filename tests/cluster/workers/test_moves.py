@@ -551,3 +551,39 @@ async def test_why_names_the_mismatch_of_a_stranded_invocation_and_advises_nothi
         assert "it was cancelled" in why
         assert not re.search("--on latest|may be undoing|retried automatically", why)
         await command(node, "invocations", "kill", sent["order"].id)
+
+
+async def test_a_rollback_does_not_take_an_invocation_off_the_path_that_its_patch_has_chosen(node):
+    def release(has_check, is_changed):
+        service = Service("undone", **QUICK)
+
+        @service.handler
+        async def patched(ctx: Context) -> str:
+            is_new = ctx.patched("new provider") if has_check else is_changed
+            await ctx.signal("go", str)
+            return "new path" if is_new else "old path"
+
+        @service.handler
+        async def draws_in_a_task(ctx: Context) -> None:  # The SDK records a marker of its own for this.
+            async def draw():
+                ctx.uuid()
+
+            await asyncio.create_task(draw())
+            await ctx.signal("go", str)
+
+        return service
+
+    names = "patched", "draws_in_a_task"
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "undone-1", release(False, False)):
+            async with worker(node, "undone-2", release(True, True)):
+                sent = [await client.send_by_name("undone", name) for name in names]
+                await reach(node, "undone", dict.fromkeys(names, ("suspended", "undone-2")))
+            await soon(lambda: rows(node, "undone")["draws_in_a_task"][1] == "undone-1", "the other one has moved")
+            reasons = await soon(lambda: stranded(node, "undone"), "it is reported")
+            assert 'ctx.patched("new provider")' in reasons["patched"]
+        async with worker(node, "undone-3", release(False, True)):  # A later release may remove the check.
+            await reach(node, "undone", dict.fromkeys(names, ("suspended", "undone-3")))
+            for each in sent:
+                await client.signal(each.id, "go", "")
+            assert [await each.result() for each in sent] == ["new path", None]

@@ -40,6 +40,24 @@ def varying_inputs(deployments: Iterable[Deployment]) -> frozenset[tuple[str, st
     return frozenset(names for names, found in inputs.items() if len(found) > 1)
 
 
+def was_rolled_back(deployments: Iterable[Deployment], old: Deployment, names: tuple[str, str], at_ms: int) -> bool:
+    """Return whether a newer version in which the handler takes another input ran at ``at_ms``, and has gone since."""
+    own = _inputs_of(old, names)
+    return any(
+        old.newest_at_ms < each.newest_at_ms <= at_ms <= each.use.vacant_since_ms and _inputs_of(each, names) - own
+        for each in deployments
+    )
+
+
+def _inputs_of(deployment: Deployment, names: tuple[str, str]) -> set[str]:
+    return {
+        input_of(each)
+        for service in deployment.services
+        for each in service.handlers
+        if (service.name, each.name) == names
+    }
+
+
 def changed_at_ms(deployment: Deployment, service: str, handler: str) -> int:
     """Return when the handler got the input that it has in this version, or 0 if it has always had it."""
     return _decode(dict(deployment.metadata).get(CHANGES_METADATA, "{}")).get(f"{service}/{handler}", 0)

@@ -15,7 +15,7 @@ from typing import Protocol
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
-from holdfast_partition_processor.catalog.input_changes import changed_at_ms
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms, was_rolled_back
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
@@ -171,10 +171,11 @@ class Opener:
         assert attempt.resolved is not None
         target, settings = row.target, attempt.resolved.settings
         deployment = attempt.resolved.deployment
-        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms
-        if may_be_foreign and _has_foreign_input(row, deployment, attempt.owner.catalog()):
+        catalog = attempt.owner.catalog()
+        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or catalog.varying_inputs
+        if may_be_foreign and _has_foreign_input(row, deployment, catalog):
             opening.foreign_input = True
-        if newer := attempt.owner.catalog().newer_fields:
+        if newer := catalog.newer_fields:
             opening.newer_fields.extend(newer.get(deployment.id, ()))
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
@@ -188,6 +189,10 @@ def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog
     names = row.target.service, row.target.handler
     if row.by is _BY_SERVICE and (names in catalog.varying_inputs or row.execute_at_ms or row.has_reached_app):
         return version_at(deployment.address) is not None  # During a delay or retries, the caller may be removed.
+    if names in catalog.varying_inputs and was_rolled_back(
+        catalog.deployments.values(), deployment, names, row.created_ms
+    ):
+        return True
     return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
 
 

@@ -125,3 +125,34 @@ async def test_an_accepted_call_gets_the_default_of_a_new_parameter_and_an_inval
             for result in (invalid.result, lambda: client.call_by_name("notes", "note", "tea")):
                 with pytest.raises(TerminalError, match="is not valid"):
                     await result()
+
+
+async def test_a_call_with_a_new_parameter_waits_if_it_was_accepted_before_the_rollback(node):
+    old, new = VirtualObject("bills"), VirtualObject("bills")
+
+    @old.handler(name="bill")
+    async def full(ctx: ObjectContext, name: str, price: int) -> int:
+        return price
+
+    @new.handler(name="bill")
+    async def reduced(ctx: ObjectContext, name: str, price: int, discount: int = 0) -> int:
+        return price - discount
+
+    async def hold(ctx: ObjectContext) -> None:
+        await ctx.signal("go", str)
+
+    for service in (old, new):
+        service.handler(hold)
+    body = {"name": "tea", "price": 100, "discount": 20}
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "bills-1", old):
+            async with worker(node, "bills-2", new):
+                holder = await client.send_by_name("bills", "hold", key="a")
+                sent = await client.send_by_name("bills", "bill", body, key="a")
+            assert await client.call(full["b"], "rice", 5) == 5  # This waits for the rollback.
+            with pytest.raises(TerminalError, match="unknown `discount`"):
+                await client.call_by_name("bills", "bill", body, key="b")
+            await client.signal(holder.id, "go", "now")
+            await soon(lambda: "unknown `discount`" in node.done("invocations", "why", sent.id), "it was read")
+        async with worker(node, "bills-3", new):
+            assert await sent.result() == 80

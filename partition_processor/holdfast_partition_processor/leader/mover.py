@@ -6,7 +6,7 @@
     a failed attempt, first ──────┼─▶ a worker checks the ────┤
     those that stay, in turns ────┘   journal                 └─ differs ──▶ it stays, and is *stranded*
 
-A move only changes the pin: a sleeper sleeps on, and a pause remains. `apply` refuses it if the invocation has an
+A move changes the pin, but a sleeper sleeps on, and a pause remains. `apply` refuses it if the invocation has an
 attempt, or has had one since the check, so a worker of the old version may come back at any moment.
 
 Nothing here is stored; a new leader scans and checks again. A refusal holds for one journal and one worker process. So

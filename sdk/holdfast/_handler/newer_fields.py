@@ -36,8 +36,9 @@ def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) ->
         for field in suspects:
             is_named = _folded(field.name.encode()) == _folded(name.encode())
             if is_named and _is_of_type(record, field.type) and not _is_default(member, field):
+                kind = "a type" if record.__class__ is dict else field.type
                 raise DroppedField(
-                    f"a value has the field `{name}`, which version {field.version} has added to {field.type} and this "
+                    f"a value has the field `{name}`, which version {field.version} has added to {kind} and this "
                     "version would ignore. The invocation continues on a version that has the field"
                 )
 

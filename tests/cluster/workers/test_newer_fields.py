@@ -8,6 +8,8 @@ import pytest
 from pydantic.alias_generators import to_camel
 
 from holdfast import Client, Context, ObjectContext, Service, VirtualObject
+from holdfast._handler.newer_fields import DroppedField, check_fields
+from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
 
@@ -151,3 +153,9 @@ async def test_a_model_is_guarded_wherever_it_is_nested_and_under_each_spelling_
     ):
         results = await asyncio.gather(*(client.call_by_name("models", *each) for each in bodies.items()))
         assert dict(zip(bodies, results, strict=True)) == dict.fromkeys(bodies, True)
+
+
+def test_the_error_for_a_typed_dict_does_not_name_another_type():
+    fields = [ep.NewerField(type="Line", name="discount", default="0", version="2")]
+    with pytest.raises(DroppedField, match="has added to a type and"):
+        check_fields(fields, b'{"name": "tea", "discount": 20}', {"name": "tea"})

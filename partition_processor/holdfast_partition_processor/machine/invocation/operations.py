@@ -23,6 +23,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto.workers import NEWER_FIELD
 
 
 def apply_kill(context: ApplyContext, command: c.Kill) -> None:
@@ -148,6 +149,10 @@ def apply_move(context: ApplyContext, command: c.MoveInvocation) -> None:
     if update is None or update.row.status in (Status.INVOKED, Status.COMPLETED):
         return
     row, checked = update.row, (command.source, command.incarnation, command.attempt, command.commands)
-    if (row.deployment, row.incarnation, row.attempt, row.commands) == checked:
+    if (row.deployment, row.incarnation, row.attempt, row.commands) != checked:
+        return
+    if row.status is Status.BACKING_OFF and row.last_failure and row.last_failure.failure.code == NEWER_FIELD:
+        _resume(context, update, command.deployment)  # It has only waited for this move, and may block an object.
+    else:
         update.deployment = command.deployment
         update.save(context, row.status)

@@ -20,7 +20,8 @@ RANDOM_TEXTS = {
     "UUID": re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
     "TIME": re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z|\b\d{13}\b"),
 }
-RANDOM_COLUMNS = ("partition", "partition_key")
+RANDOM_COLUMNS = ("partition", "partition_key", "scheduled_at", "scheduled_start_at")
+"""The last two are empty if a short delay has passed before the call reaches its partition."""
 ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 NEW_COLUMNS = ("cancelled_at", "unread_signals")

@@ -19,10 +19,9 @@ from tests.sdk.differential.recording import SERVICE
 from tests.sdk.differential.worlds import differences
 from tests.system.releases import PREVIOUS, environment_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")]
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("first", "replay"), [(0, "always"), (10_000, "never")])
 @short_and_long("count", 100, 2_000)
 def test_the_same_steps_begin_and_the_same_errors_are_raised(first: int, replay: str, count: int) -> None:

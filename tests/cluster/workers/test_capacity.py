@@ -225,7 +225,9 @@ async def test_the_queue_keeps_priorities_and_its_order_across_partitions_and_ha
     async with served(node, transport, jobs, concurrency=1):
         await send(node, jobs, "async_job", "first")
         await until(lambda: jobs.begun)
-        await send(node, jobs, "async_job", "low", priority="low")
+        # The app learns only after a round trip that a further handler waits, so both wait before the order matters.
+        await send(node, jobs, "thread_job", "low", priority="low")
+        await queued(node, jobs, 1)
         for label in numbered(3):
             await send(node, jobs, "async_job", label)
             await asyncio.sleep(0.002)  # Between partitions, the order is that of milliseconds.

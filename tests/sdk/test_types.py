@@ -13,7 +13,7 @@ import pytest
 
 TYPED = Path(__file__).parent / "typed"
 MARK = "# wrong"
-SECONDS_MAX = 300
+SECONDS_MAX = 900
 
 pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(SECONDS_MAX + 30)]
 

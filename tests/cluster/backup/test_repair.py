@@ -8,6 +8,7 @@ import pytest
 from holdfast.log import LogClient
 from holdfast_cluster.backup import recorder
 from holdfast_cluster.backup.log_reader import format_time
+from holdfast_log.node.replica import Replica
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.cluster.backup.test_record import address, metric
 from tests.waiting import until
@@ -45,7 +46,8 @@ async def offered_from(node):
 
 
 @pytest.mark.parametrize("group", ["partition-0", "log-0"])
-async def test_a_lost_chunk_is_uploaded_again_and_its_times_can_be_restored(site, group):
+async def test_a_lost_chunk_is_uploaded_again_and_its_times_can_be_restored(site, group, monkeypatch):
+    monkeypatch.setattr(Replica, "trim", lambda *_: None)  # Otherwise a write-back may drop the entries meanwhile.
     async with site.node() as node:
         times = await write_three_chunks(node)
         site.objects("log", group)[-2].unlink()

@@ -69,8 +69,9 @@ async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOpt
         security_settings=TransportSecuritySettings(allowed_hosts=hosts, allowed_origins=list(options.origins)),
         max_request_body_size=BODY_BYTES_MAX,
     )
+    application = _Application(sessions, options.tokens)
     config = uvicorn.Config(
-        _Application(sessions, options.tokens),
+        application,
         lifespan="off",
         ws="none",
         log_config=None,
@@ -95,6 +96,7 @@ async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOpt
         gateway.stop()
         server.should_exit = True
         await asyncio.wait([serving], timeout=RESPOND_SECONDS_MAX)
+        application.is_closed = True  # The sessions end before the server's last connections do.
 
 
 class _Server(uvicorn.Server):
@@ -110,10 +112,13 @@ class _Application:
     def __init__(self, sessions: StreamableHTTPSessionManager, tokens: Tokens | None) -> None:
         self._sessions = sessions
         self._tokens = tokens
+        self.is_closed = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["path"] == "/health":
-            response: PlainTextResponse | None = PlainTextResponse("ok")
+        if self.is_closed:
+            response: PlainTextResponse | None = PlainTextResponse("the gateway is stopping", 503)
+        elif scope["path"] == "/health":
+            response = PlainTextResponse("ok")
         elif scope["path"].rstrip("/") != PATH:
             response = PlainTextResponse(f"MCP is served at {PATH}", 404)
         else:

@@ -16,11 +16,14 @@ ARCHIVE_DOCUMENT = "backup/archive"
 """The document of partition 0 that holds the name of this history's backup archive."""
 HISTORY_START = b"history start"
 """The key in META of the time at which this history began. It is absent in a cluster's first history."""
+OUTBOX_COUNTER = b"outbox"
+"""The key in META of the last sequence number that the partition has given to a message."""
+SHIPPED_PREFIX = b"shipped to "
 
 
 def shipped_key(target: int) -> bytes:
     """Return the key in META of the highest sequence number that was deleted from the outbox for ``target``."""
-    return b"shipped to %d" % target
+    return SHIPPED_PREFIX + b"%d" % target
 
 
 def removed_key(deployment: str) -> bytes:

@@ -59,7 +59,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from functools import lru_cache
 from struct import Struct
 from typing import Any, Generic, Protocol, TypeVar
@@ -173,12 +173,40 @@ class ProducerGaps(msgspec.Struct, frozen=True, array_like=True):
     gaps: tuple[tuple[int, int], ...]  # Ascending pairs of sequence numbers. No record between the two was applied.
 
 
+class Division(Enum):
+    """Which children of a partition get a row when the number of partitions is multiplied; see `model.division`."""
+
+    SUB_ID = auto()
+    """The owner of the id with which the sub starts: that of an invocation, a limit or a schedule."""
+    GROUP_ID = auto()
+    """The same for the group."""
+    SUB_SORTABLE = auto()
+    """The owner of the invocation whose sortable id ends the sub."""
+    GROUP_SORTABLE = auto()
+    """The same for the group."""
+    SUB_OBJECT = auto()
+    """The owner of the object that is the sub."""
+    GROUP_OBJECT = auto()
+    """The same for the group."""
+    ALL = auto()
+    """Every child gets a copy."""
+    CATALOG = auto()
+    """The rows are in partition 0, and stay there."""
+    CUSTOM = auto()
+    """A function in `model.division` decides for each row."""
+    REWRITTEN = auto()
+    """No row is copied. A function in `machine.repartition` writes each child's rows."""
+    EMPTIED = auto()
+    """The table is empty by then."""
+
+
 @dataclass(frozen=True)
 class Table(Generic[V]):
-    """A table's name in the storage and the type of its rows."""
+    """A table's name in the storage, the type of its rows, and how they are divided among more partitions."""
 
     name: str
     row: Any
+    division: Division
     is_chunked: bool = False
     """Stored in chunks. A group exists only while its invocation has a row, and is deleted only as a whole."""
 
@@ -189,53 +217,55 @@ class Table(Generic[V]):
         return msgspec.msgpack.Decoder(self.row)
 
 
-INVOCATIONS: Table[Invocation] = Table("invocations", Invocation)
-JOURNAL: Table[Frame] = Table("journal", Frame, is_chunked=True)
-COMPLETED_COMMANDS: Table[int] = Table("completed_commands", int, is_chunked=True)
-EVENTS: Table[Event] = Table("events", Event)
-OUTPUT: Table[bytes] = Table("output", bytes, is_chunked=True)
-STATE: Table[bytes | Expiring] = Table("state", bytes | Expiring)
-PROMISES: Table[Promise] = Table("promises", Promise)
-PROMISE_TERMS: Table[PromiseTerm] = Table("promise_terms", PromiseTerm)
-RUNNING: Table[bytes] = Table("running", bytes)
-LOCKS: Table[Lock] = Table("locks", Lock)
-INBOX: Table[bytes] = Table("inbox", bytes)
-TIMERS: Table[bytes] = Table("timers", bytes)
-OUTBOX: Table[Message] = Table("outbox", Message)
-DEDUP: Table[int] = Table("dedup", int)
-DEPLOYMENTS: Table[Deployment] = Table("deployments", Deployment)
-OVERRIDES: Table[HandlerOptions] = Table("overrides", HandlerOptions)
-META: Table[int] = Table("meta", int)
-LARGE_READS: Table[int] = Table("large_reads", int)
+INVOCATIONS: Table[Invocation] = Table("invocations", Invocation, Division.SUB_SORTABLE)
+JOURNAL: Table[Frame] = Table("journal", Frame, Division.GROUP_SORTABLE, is_chunked=True)
+COMPLETED_COMMANDS: Table[int] = Table("completed_commands", int, Division.GROUP_SORTABLE, is_chunked=True)
+EVENTS: Table[Event] = Table("events", Event, Division.GROUP_SORTABLE)
+OUTPUT: Table[bytes] = Table("output", bytes, Division.GROUP_SORTABLE, is_chunked=True)
+STATE: Table[bytes | Expiring] = Table("state", bytes | Expiring, Division.GROUP_OBJECT)
+PROMISES: Table[Promise] = Table("promises", Promise, Division.GROUP_OBJECT)
+PROMISE_TERMS: Table[PromiseTerm] = Table("promise_terms", PromiseTerm, Division.CUSTOM)
+RUNNING: Table[bytes] = Table("running", bytes, Division.SUB_ID)
+LOCKS: Table[Lock] = Table("locks", Lock, Division.SUB_OBJECT)
+INBOX: Table[bytes] = Table("inbox", bytes, Division.GROUP_OBJECT)
+TIMERS: Table[bytes] = Table("timers", bytes, Division.CUSTOM)
+OUTBOX: Table[Message] = Table("outbox", Message, Division.EMPTIED)
+DEDUP: Table[int] = Table("dedup", int, Division.CUSTOM)
+DEPLOYMENTS: Table[Deployment] = Table("deployments", Deployment, Division.CATALOG)
+OVERRIDES: Table[HandlerOptions] = Table("overrides", HandlerOptions, Division.CATALOG)
+META: Table[int] = Table("meta", int, Division.CUSTOM)
+LARGE_READS: Table[int] = Table("large_reads", int, Division.GROUP_SORTABLE)
 FORMAT = b"format"
 """The key in META of the newest format among the applied entries. Without this row, the format is 1."""
-SCHEDULES: Table[Schedule] = Table("schedules", Schedule)
-DOCUMENTS: Table[bytes] = Table("documents", bytes)
+SCHEDULES: Table[Schedule] = Table("schedules", Schedule, Division.SUB_ID)
+DOCUMENTS: Table[bytes] = Table("documents", bytes, Division.CATALOG)
 DOCUMENT_NAME_BYTES_MAX = 256
-LOGS: Table[LoggedLines] = Table("logs", LoggedLines)
-ATTRIBUTES: Table[bytes] = Table("attributes", bytes)
-STREAMS: Table[EmittedItems] = Table("streams", EmittedItems)
-EXPIRING: Table[StateKey] = Table("expiring", StateKey)
-LISTS: Table[ListHead] = Table("lists", ListHead)
-LIST_ITEMS: Table[ListItem] = Table("list_items", ListItem)
-LIST_READERS: Table[bytes] = Table("list_readers", bytes)
-LIMIT_RULES: Table[LimitRule] = Table("limit_rules", LimitRule)
-LIMITS: Table[LimitState] = Table("limits", LimitState)
-LIMIT_QUEUE: Table[Waiter] = Table("limit_queue", Waiter)
-LIMIT_POSITIONS: Table[bytes] = Table("limit_places", bytes)
-LIMIT_FAIR_SHARES: Table[FairShare] = Table("limit_turns", FairShare)
-LIMIT_RULE_BOOK: Table[LimitRules] = Table("limit_rule_book", LimitRules)
-STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDeclaration)
-RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table("retained_permits", tuple[tuple[str, ...], ...])
-JOBS: Table[Job] = Table("jobs", Job)
-JOB_IDS: Table[bytes] = Table("job_ids", bytes)
-JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart)
-JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem)
-AUDIT: Table[AuditRecord] = Table("audit", AuditRecord)
-AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes)
-STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord)
-RUN_COUNTS: Table[bytes] = Table("run_counts", bytes)
-PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps)
+LOGS: Table[LoggedLines] = Table("logs", LoggedLines, Division.GROUP_SORTABLE)
+ATTRIBUTES: Table[bytes] = Table("attributes", bytes, Division.SUB_SORTABLE)
+STREAMS: Table[EmittedItems] = Table("streams", EmittedItems, Division.GROUP_SORTABLE)
+EXPIRING: Table[StateKey] = Table("expiring", StateKey, Division.CUSTOM)
+LISTS: Table[ListHead] = Table("lists", ListHead, Division.GROUP_OBJECT)
+LIST_ITEMS: Table[ListItem] = Table("list_items", ListItem, Division.REWRITTEN)
+LIST_READERS: Table[bytes] = Table("list_readers", bytes, Division.CUSTOM)
+LIMIT_RULES: Table[LimitRule] = Table("limit_rules", LimitRule, Division.CATALOG)
+LIMITS: Table[LimitState] = Table("limits", LimitState, Division.SUB_ID)
+LIMIT_QUEUE: Table[Waiter] = Table("limit_queue", Waiter, Division.GROUP_ID)
+LIMIT_POSITIONS: Table[bytes] = Table("limit_places", bytes, Division.GROUP_ID)
+LIMIT_FAIR_SHARES: Table[FairShare] = Table("limit_turns", FairShare, Division.GROUP_ID)
+LIMIT_RULE_BOOK: Table[LimitRules] = Table("limit_rule_book", LimitRules, Division.ALL)
+STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDeclaration, Division.SUB_ID)
+RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table(
+    "retained_permits", tuple[tuple[str, ...], ...], Division.SUB_ID
+)
+JOBS: Table[Job] = Table("jobs", Job, Division.REWRITTEN)
+JOB_IDS: Table[bytes] = Table("job_ids", bytes, Division.CATALOG)
+JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart, Division.REWRITTEN)
+JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem, Division.SUB_SORTABLE)
+AUDIT: Table[AuditRecord] = Table("audit", AuditRecord, Division.CATALOG)
+AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes, Division.CATALOG)
+STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord, Division.GROUP_SORTABLE)
+RUN_COUNTS: Table[bytes] = Table("run_counts", bytes, Division.ALL)
+PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps, Division.ALL)
 
 ALL_TABLES: tuple[Table[Any], ...] = (
     INVOCATIONS, JOURNAL, COMPLETED_COMMANDS, EVENTS, OUTPUT, STATE, PROMISES, RUNNING, LOCKS, INBOX, TIMERS,

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.tables import Frame, Table
+from holdfast_partition_processor.model.tables import Division, Frame, Table
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Rows, approximate_bytes
 from holdfast_partition_processor.tables.stored_table import StoredTable
 
@@ -42,7 +42,7 @@ IDS_AT_ONCE = 64
 def chunks_of(table: Table[Any]) -> Table[Rows]:
     """Return the table of the file that holds the chunks of ``table``."""
     row: Any = table.row
-    return Table(f"{table.name}_chunks", dict[bytes, row])
+    return Table(f"{table.name}_chunks", dict[bytes, row], Division.GROUP_SORTABLE)
 
 
 def is_unwritten(row: Invocation | None, index: int) -> bool:

@@ -24,7 +24,7 @@ STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "ui" / "st
 @pytest.mark.parametrize(
     ("path", "texts"),
     [
-        ("", ["Needs attention", "invoices/bill", "KeyError: 'vat_id'", "Activity", "stock/reserve"]),
+        ("", ["Needs attention", "invoices/bill", "KeyError: 'vat_id'"]),
         ("invocations", ["Waiting for, or failure", "paused"]),
         ("invocations?target=checkout", ["checkout/place"]),  # Unfiltered, they may be off screen.
         ("invocations?status=pending", ["waits for"]),
@@ -48,6 +48,14 @@ def test_each_page_shows_its_content(shop: RealNode, page: Any, path: str, texts
     open_page(page, shop, path)
     for text in texts:
         wait_for_text(page, text)
+
+
+def test_the_home_page_lists_the_handlers_that_have_recently_completed_calls(shop: RealNode, page: Any) -> None:
+    # The page shows the last 15 minutes, and the shared shop may be older. The busiest handlers are listed.
+    for _ in range(20):
+        send(shop, "stock/whisk/reserve", 1)
+    open_page(page, shop)
+    wait_for_text(page.locator("section", has=page.get_by_role("heading", name="Activity")), "stock/reserve")
 
 
 def test_long_names_make_no_page_wider_than_the_window(shop: RealNode, page: Any) -> None:

@@ -35,13 +35,13 @@ def _is_queued(attempt: Attempt) -> bool:
 class Lane:
     """Attempts in the order in which they start. One that is abandoned stays in memory until it is next."""
 
-    __slots__ = ("_queue", "key", "length", "served_turn")
+    __slots__ = ("_queue", "key", "length", "passed_over")
 
     def __init__(self, key: LaneKey) -> None:
         self.key = key
         self.length = 0
-        self.served_turn = 0
-        """When `LaneOrder` last chose it."""
+        self.passed_over = 0
+        """How often in a row `LaneOrder` has chosen another lane."""
         self._queue = FairQueue[Attempt]()
 
     def add(self, attempt: Attempt, *, returns: bool) -> None:
@@ -84,25 +84,34 @@ class Lane:
 class LaneOrder:
     """Chooses among lanes as if they were one `FairQueue`: by priority, and then the oldest attempt.
 
-    Lanes with fairness keys take turns instead, because a key's turn comes only when its lane is served. One choice in
-    `LOW_PRIORITY_INTERVAL` goes to the lane that has waited longest, so that none starves.
+    Lanes with fairness keys take turns instead, because a key's turn comes only when its lane is served. So that none
+    starves, one choice in `LOW_PRIORITY_INTERVAL` goes to a lane that has been passed over in all the others.
     """
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._choices_by_rank = 0  # Since a lane was last chosen for its wait.
 
     def choose(self, lanes: Collection[Lane]) -> Lane:
-        if len(lanes) == 1:
-            return next(iter(lanes))
-        self._turn += 1
-        if self._turn % LOW_PRIORITY_INTERVAL == 0:
-            chosen = min(lanes, key=lambda lane: lane.served_turn)
-        elif any(lane.has_fairness_keys for lane in lanes):
-            chosen = min(lanes, key=lambda lane: (_rank(lane)[0], lane.served_turn))
-        else:
-            chosen = min(lanes, key=_rank)
-        chosen.served_turn = self._turn
+        chosen = next(iter(lanes)) if len(lanes) == 1 else self._starving(lanes) or _first(lanes)
+        for lane in lanes:
+            lane.passed_over += 1
+        chosen.passed_over = 0
         return chosen
+
+    def _starving(self, lanes: Collection[Lane]) -> Lane | None:
+        if self._choices_by_rank >= LOW_PRIORITY_INTERVAL - 1:
+            lane = max(lanes, key=lambda lane: lane.passed_over)
+            if lane.passed_over >= LOW_PRIORITY_INTERVAL - 1:
+                self._choices_by_rank = 0
+                return lane
+        self._choices_by_rank += 1
+        return None
+
+
+def _first(lanes: Collection[Lane]) -> Lane:
+    if any(lane.has_fairness_keys for lane in lanes):
+        return min(lanes, key=lambda lane: (_rank(lane)[0], -lane.passed_over))
+    return min(lanes, key=_rank)
 
 
 def _rank(lane: Lane) -> tuple[int, bool, int, int]:

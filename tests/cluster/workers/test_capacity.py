@@ -234,7 +234,6 @@ async def test_the_queue_keeps_priorities_and_its_order_across_partitions_and_ha
         await send(node, jobs, "thread_job", "urgent", priority="high")
         for count in range(5):
             await queued(node, jobs, 5 - count)
-            await asyncio.sleep(0.3)  # For a moment after it is counted, a call can still be overtaken.
             jobs.let_end(1)
             await until(lambda: len(jobs.begun) == count + 2)  # noqa: B023
     assert jobs.begun == ["first", "urgent", "0", "1", "2", "low"]

@@ -125,7 +125,7 @@ async def _replay(
         loop.call_soon(_feed, run, recording, codec)
         end, message = await run.outcome
     finally:
-        run.attempt.abort()
+        run.close()
         logger.disabled = disabled
         threads.close()
     key = f"/{invocation.key}" if invocation.key else ""

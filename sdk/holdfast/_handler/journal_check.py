@@ -68,8 +68,10 @@ class JournalCheck:
             replay.run()
 
     def abort(self) -> None:
-        self._answer = None
-        self._replay.attempt.abort()
+        if self._answer is not None:
+            self._answer = None
+            self._replay.outcome.remove_done_callback(self._conclude)
+            self._replay.close()
 
     def _conclude(self, outcome: asyncio.Future[tuple[End, str]]) -> None:
         if (answer := self._answer) is None:

@@ -51,8 +51,8 @@ class Line:
 class Replay:
     """One attempt on a recording, for which this acts as the output stream.
 
-    The caller passes the start message and the journal to `attempt`, calls `run`, and aborts the attempt when `outcome`
-    is done. It must do so in callbacks, because a handler must not run in a task.
+    The caller passes the start message and the journal to `attempt`, calls `run`, and calls `close` when `outcome` is
+    done. It must do so in callbacks, because a handler must not run in a task.
     """
 
     congested = False
@@ -70,9 +70,10 @@ class Replay:
         self.error: BaseException | None = None
         """What the handler has raised, if the outcome is "differs" or "failed"."""
         self.outcome: asyncio.Future[tuple[End, str]] = loop.create_future()
+        self._steps = _NoSteps(loop, threads, self._would_run)
         isolated = AttemptEnvironment(
             loop,
-            _NoSteps(loop, threads, self._would_run),
+            self._steps,
             threads,
             on_failure=lambda invocation, error, step: setattr(self, "error", error),
             codec=environment.codec,
@@ -87,6 +88,12 @@ class Replay:
     def run(self) -> None:
         self.attempt.half_close()  # This makes the attempt suspend when it has to wait.
         self.attempt.advance()
+
+    def close(self) -> None:
+        """Abort the attempt and break the reference cycles. A worker may make many thousands of replays, and its calls
+        would wait while the garbage collector frees them."""
+        self.attempt.abort()
+        del self.attempt, self._steps.isolation, self._steps.detached, self._steps
 
     # ---------------------------------------------------------------- the attempt's output
 

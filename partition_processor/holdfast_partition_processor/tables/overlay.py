@@ -24,6 +24,7 @@ from typing import Any, Final
 from holdfast_partition_processor.model.command import Attach, Deployment, InvocationResponse, Invoke, NotifySignal
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.state_list import ListItem
 from holdfast_partition_processor.model.stream import EmittedItems, size_of
 from holdfast_partition_processor.model.tables import (
     COMPLETED_COMMANDS,
@@ -32,7 +33,9 @@ from holdfast_partition_processor.model.tables import (
     Expiring,
     Frame,
     Lock,
+    LoggedLines,
     Promise,
+    StepRecord,
     Table,
     number_key,
 )
@@ -201,6 +204,9 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     Invocation: INVOCATION_BYTES,
     EmittedItems: lambda row: 100 + size_of(row.values),
     Expiring: lambda row: 100 + len(row.value),
+    ListItem: lambda row: 100 + len(row.value),
+    LoggedLines: lambda row: 100 + len(row.lines),
+    StepRecord: lambda row: 100 + len(row.progress or b""),
     Promise: lambda row: 100 + len(row.value or b"") + 200 * len(row.waiting),
     Invoke: lambda row: 600 + len(row.input),
     InvocationResponse: lambda row: 200 + len(row.notification),

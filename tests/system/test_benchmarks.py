@@ -198,3 +198,10 @@ def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
     assert ended.returncode == 0, ended.stderr
     assert "greet" in ended.stdout
     assert "%" in ended.stdout
+
+
+def test_neighbours_prints_the_figures_of_both_parts() -> None:
+    ((row,), _) = run_benchmark("neighbours --timers 500 --megabytes 1 --rounds 1")
+    assert 0.2 <= row["sleep_median_seconds"] <= row["sleep_longest_seconds"]
+    assert 0 < row["small_call_median_seconds"] <= row["small_call_p99_seconds"]
+    assert row["small_calls_refused"] == 0

@@ -282,14 +282,18 @@ class TablesConfig(Section, frozen=True):
     ] = 2_000
     pending_max_bytes: Annotated[
         int,
-        Meta(ge=MIB, le=1024 * MIB, description="Unwritten changes per partition; beyond this, work is refused."),
+        Meta(
+            ge=MIB,
+            le=1024 * MIB,
+            description="Unwritten changes per partition; beyond this, the services that caused them are refused.",
+        ),
     ] = 64 * MIB
     timers_in_memory: Annotated[
         int,
         Meta(
             ge=64,
             le=10_000_000,
-            description="Timers per partition kept in memory, the earliest ones; the rest are read from disk.",
+            description="Timers per partition kept in memory, each service's earliest; the rest are read from disk.",
         ),
     ] = 8_192
 

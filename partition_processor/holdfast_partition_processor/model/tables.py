@@ -367,6 +367,11 @@ def attribute_group(name: str, text: str) -> bytes:
     return object_group(name, text)
 
 
+def service_of_group(group: bytes) -> str:
+    """Return the service from a group that `object_group` built."""
+    return group[4 : 4 + int.from_bytes(group[:4], "big")].decode()
+
+
 def key_of_group(service: str, group: bytes) -> str:
     """Return the object's key from a group that `object_group` built for ``service``."""
     return group[len(service_prefix(service)) :].decode()

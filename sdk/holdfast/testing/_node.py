@@ -34,7 +34,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.timers import DUE_BYTES
+from holdfast_partition_processor.leader.timer_queue import due_ms_of
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RegisterDeployment
@@ -138,7 +138,7 @@ class EngineNode:
 
     def next_ms(self) -> int | None:
         """Return the due time of the next durable timer or step retry, if any."""
-        due = [int.from_bytes(key[:DUE_BYTES], "big") for key, _ in self.storage.scan(t.TIMERS, b"", limit=1)]
+        due = [due_ms_of(key) for key, _ in self.storage.scan(t.TIMERS, b"", limit=1)]
         return min(due + ([] if self._invoker is None else self._invoker.retries_due_ms()), default=None)
 
     def paused(self) -> list[str]:

@@ -11,8 +11,13 @@ import pytest
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader import timers
+from holdfast_partition_processor.leader.timer_queue import READ_AHEAD_MS, TimerQueues, due_ms_of
 from holdfast_partition_processor.leader.timers import FIRED_AT_ONCE, IN_MEMORY, TimerService
-from holdfast_partition_processor.model.command import TimerFired
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import HandlerType, InvokedBy, ScheduleSpec, Target, TimerFired
+from holdfast_partition_processor.model.flow import Limit, LimitState
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.partition_processor.leader.fakes import loop_iterations
@@ -24,19 +29,38 @@ WINDOW = IN_MEMORY // 2
 class Fixture:
     """A timer service over a table. Fired timers are deleted by `apply`, which runs by itself if ``automatic``."""
 
-    def __init__(self, automatic: bool = True) -> None:
+    def __init__(self, automatic: bool = True, in_memory: int = IN_MEMORY) -> None:
         self.storage = MemoryStorage()
         self.shift_ms = 0
+        self.services: dict[bytes, str] = {}
         self.fired: list[TimerFired] = []
         self.in_flight: list[tuple[TimerFired, Callable[[], None] | None]] = []
         self.automatic = automatic
-        self.service = TimerService(self.storage, self.clock_ms, self.submit)
+        self.service = TimerService(self.storage, self.clock_ms, self.submit, in_memory)
 
     def clock_ms(self) -> int:
         return int(time.monotonic() * 1000) + self.shift_ms
 
     def put(self, due_ms: int, timer: bytes) -> None:
         self.storage.put(TIMERS, b"", due_ms.to_bytes(8, "big") + timer, b"")
+
+    def timer_of(self, service: str, kind: TimerKind) -> bytes:
+        """Store the row that a new timer of ``service`` refers to, and return the timer."""
+        subject = (len(self.services) + 1).to_bytes(24, "big")
+        made, target = timer(kind, subject), Target(service, "run", None, HandlerType.SERVICE)
+        self.services[made] = service
+        if kind is TimerKind.SCHEDULE:
+            self.storage.put(t.SCHEDULES, b"", subject, Schedule(subject, ScheduleSpec("", target, b""), "", *[0] * 5))
+        elif kind is TimerKind.LIMIT:
+            self.storage.put(t.LIMITS, b"", subject, LimitState(subject.hex(), Limit(len(service)), None, 0))
+        elif kind is TimerKind.EXPIRE_STATE:
+            self.storage.put(t.EXPIRING, b"", made, t.StateKey(t.object_group(service, subject.hex()), b"name"))
+        elif kind is TimerKind.EXPIRE_PROMISE:
+            self.storage.put(t.PROMISE_TERMS, b"", made, t.PromiseTerm(service, subject.hex(), "name", 0, False))
+        else:
+            row = Invocation(subject, target, Status.SUSPENDED, 0, 0, InvokedBy.INGRESS, b"", (), None, 0, 0, 0)
+            self.storage.put_invocation(t.sortable_id(subject), row)
+        return made
 
     def set(self, due_ms: int, timer: bytes) -> None:
         self.put(due_ms, timer)
@@ -115,11 +139,11 @@ async def test_more_timers_than_are_held_in_memory_all_fire_once_and_in_order() 
     rng = random.Random(1)
     now = f.clock_ms()
     for number in range(2 * WINDOW):
-        f.put(now - rng.randrange(1, 100_000), number.to_bytes(4, "big"))
+        f.put(now - rng.randrange(1, 100_000), timer(TimerKind.START, number.to_bytes(24, "big")))
     f.service.start()
     for number in range(2 * WINDOW, 5 * WINDOW):
-        f.set(now - rng.randrange(1, 100_000), number.to_bytes(4, "big"))
-        assert len(f.service._heap) <= 2 * WINDOW
+        f.set(now - rng.randrange(1, 100_000), timer(TimerKind.START, number.to_bytes(24, "big")))
+        assert len(f.service._queues) <= IN_MEMORY
     await until(lambda: not f.left(), seconds=60)
     assert len(f.fired) == 5 * WINDOW
     keys = [(fired.due_ms, fired.timer) for fired in f.fired]
@@ -211,7 +235,7 @@ async def test_cleanup_timers_do_not_delay_other_due_timers() -> None:
 async def test_cleanup_pauses_for_incoming_calls_unless_it_is_late(
     late_ms: int, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timers, "CLEANUP_PAUSE_SECONDS", 3_600)
+    monkeypatch.setattr(timers, "CLEANUP_PAUSE_MS", 3_600_000)
     f = Fixture(automatic=False)
     calls = iter(range(1_000))
     f.service = TimerService(f.storage, f.clock_ms, f.submit, accepted=lambda: next(calls))
@@ -224,3 +248,92 @@ async def test_cleanup_pauses_for_incoming_calls_unless_it_is_late(
     f.apply()
     await loop_iterations(20)
     assert bool(f.in_flight) is (late_ms > 0), "only late cleanup continues without a pause"
+
+
+# ---------------------------------------------------------------- sharing between services
+
+
+def read_all(queues: TimerQueues, now_ms: int) -> None:
+    while (read_ms := queues.next_read_ms()) is not None and read_ms <= now_ms:
+        queues.read(now_ms)
+
+
+@pytest.mark.parametrize("kind", list(TimerKind))
+async def test_a_timer_is_not_put_behind_more_due_timers_of_another_service_than_fit_in_memory(kind: TimerKind) -> None:
+    f = Fixture()
+    for _ in range(500):
+        f.put(1_000, f.timer_of("mail", kind))
+    f.put(1_001, other := f.timer_of("payments", kind))
+    queues = TimerQueues(f.storage, in_memory=64)
+    read_all(queues, 1_001)
+    assert len(queues) <= 64
+    taken = [key[8:] for cleanup in (False, True) for key in queues.take_due(1_001, cleanup=cleanup)]
+    assert other in taken[:3]
+
+
+async def test_a_sleep_that_begins_during_a_flood_fires_with_the_next_batch() -> None:
+    f = Fixture(automatic=False)
+    for _ in range(2_000):
+        f.put(1, f.timer_of("mail", TimerKind.START))
+    f.service.start()
+    await until(lambda: len(f.in_flight) > 0)
+    f.set(f.clock_ms(), sleep := f.timer_of("shop", TimerKind.SLEEP))
+    f.apply()
+    await until(lambda: len(f.in_flight) > 0)
+    assert sleep in [command.timer for command, _ in f.in_flight]
+
+
+async def test_a_new_sleep_does_not_wait_until_the_flood_has_been_read() -> None:
+    f = Fixture()
+    for _ in range(100):
+        f.put(1, f.timer_of("mail", TimerKind.START))
+    queues = TimerQueues(f.storage, in_memory=64)
+    queues.read(1_000)
+    f.put(1_000, sleep := f.timer_of("shop", TimerKind.SLEEP))
+    queues.add(1_000, sleep)
+    assert sleep in [key[8:] for key in queues.take_due(1_000, cleanup=False)][:2]
+
+
+async def test_late_cleanup_is_not_starved_by_other_due_timers() -> None:
+    f = Fixture(automatic=False)
+    f.put(1, late := purge(1))
+    for _ in range(2 * FIRED_AT_ONCE):
+        f.put(2, f.timer_of("mail", TimerKind.START))
+    f.service.start()
+    await until(lambda: len(f.in_flight) > 0)
+    assert late in [command.timer for command, _ in f.in_flight]
+
+
+@pytest.mark.parametrize("seed", range(40))
+async def test_no_timer_is_lost_or_early_and_each_services_delayed_calls_keep_their_order(seed: int) -> None:
+    """Timers are added, read and taken in any order, with little memory, while some lose their invocation."""
+    f, rng, now = Fixture(), random.Random(seed), 100_000
+    queues = TimerQueues(f.storage, in_memory=rng.choice((4, 16, 64)))
+    last_start: dict[str, int] = {}
+
+    def take(count: int, cleanup: bool) -> None:
+        for _, key in zip(range(count), queues.take_due(now, cleanup=cleanup), strict=False):
+            assert due_ms_of(key) <= now
+            f.storage.delete(TIMERS, b"", key)
+            if key[8] == TimerKind.START:
+                assert due_ms_of(key) >= last_start.get(f.services[key[8:]], 0)
+                last_start[f.services[key[8:]]] = due_ms_of(key)
+
+    for _ in range(300):
+        for _ in range(rng.choice((0, 1, 1, 8))):
+            kind = rng.choice((TimerKind.START, TimerKind.SLEEP, TimerKind.PURGE))
+            made, due = f.timer_of(rng.choice("aaaabbc"), kind), now + rng.randrange(rng.choice((9, 3 * READ_AHEAD_MS)))
+            f.put(due, made)
+            queues.add(due, made)
+        if f.services and (made := rng.choice(list(f.services)))[0] != TimerKind.START:
+            f.storage.delete(t.INVOCATIONS, b"", t.sortable_id(made[1:-4]))
+        if rng.random() < 0.5:
+            queues.read(now)
+        take(rng.randrange(5), cleanup=rng.random() < 0.3)
+        now += rng.choice((0, 1, 50, 2_000))
+    now += 3 * READ_AHEAD_MS
+    while len(queues) or queues.next_read_ms() is not None:
+        queues.read(now)
+        take(9, cleanup=False)
+        take(9, cleanup=True)
+    assert not f.left()

@@ -31,6 +31,8 @@ _AWAKEABLE_PREFIX = "sign_1"
 _TO_URL_SAFE, _FROM_URL_SAFE = bytes.maketrans(b"+/", b"-_"), bytes.maketrans(b"-_", b"+/")
 _KEY_CHARACTERS = 11
 _UUID_CHARACTERS = 22
+JOURNAL_SUFFIX = ".journal"
+"""What follows the invocation's id in the file name of an exported journal."""
 
 
 class MalformedIdentifier(ValueError):

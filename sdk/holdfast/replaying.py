@@ -2,6 +2,8 @@
 
 ``holdfast invocations replay ID app.py`` fetches a journal and replays it. Steps are not run and other handlers are not
 called: their results are in the journal. At its end the replay stops, and reports what the handler would do next.
+
+`check_journals` does the same in a test, for the files of ``holdfast invocations export``.
 """
 
 from __future__ import annotations
@@ -9,9 +11,13 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
+import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
+
+from google.protobuf.message import DecodeError
 
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.registration import ServiceBase
@@ -31,7 +37,7 @@ from holdfast_proto.framing import (
     MessageType,
     completion_of,
 )
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.identifiers import JOURNAL_SUFFIX, decode_invocation_id
 
 _NO_CODEC = (
     "its journal was encoded by a codec, but the replay has none. Replay the program that passes the codec to serve(); "
@@ -88,6 +94,38 @@ def replay(
         definition = copy.copy(definition)
         definition.function = wrap(definition.function)
     return asyncio.run(_replay(definition, recording, codec))
+
+
+def check_journals(
+    services: Iterable[ServiceBase],
+    path: str | os.PathLike[str],
+    *,
+    codec: Codec | None = None,
+    interceptors: Iterable[Interceptor] = (),
+) -> list[Replayed]:
+    """Replay the exported journal at ``path``, or all those in that directory, and return the outcomes.
+
+    Call it in a plain ``def`` test. Raises AssertionError if the code does not fit a journal, and NotReplayable if
+    there is none, or one is damaged or belongs to none of ``services``.
+    """
+    place, services, interceptors = Path(path), list(services), list(interceptors)
+    files = [place] if place.is_file() else sorted(place.rglob(f"*{JOURNAL_SUFFIX}"))
+    if not files:
+        raise NotReplayable(f"there is no journal in {place}; `holdfast invocations export` saves some")
+    outcomes = [replay(services, _read_journal(each), codec=codec, interceptors=interceptors) for each in files]
+    if broken := [f"{each.target} ({each.id}): {each.message}" for each in outcomes if not each.as_recorded]:
+        raise AssertionError("\n\n".join([f"{len(broken):,} of {len(files):,} journals don't fit this code", *broken]))
+    return outcomes
+
+
+def _read_journal(file: Path) -> admin_pb2.InvocationDetail:
+    try:
+        recording = admin_pb2.InvocationDetail.FromString(file.read_bytes())
+    except DecodeError:
+        recording = admin_pb2.InvocationDetail()
+    if not recording.journal or len(recording.journal) < recording.invocation.journal_size:
+        raise NotReplayable(f"{file} is not a whole journal, as `holdfast invocations export` writes it")
+    return recording
 
 
 def _handler_of(

@@ -17,7 +17,7 @@ READ_ONLY = {
     *(("cluster", "status"), ("cluster", "verify")),
     *(("backup", name) for name in ("status", "now", "verify")),  # `now` only uploads early what would be uploaded.
     *(("deployments", "list"), ("deployments", "describe")),
-    *(("invocations", name) for name in ("list", "describe", "why", "replay", "check", "attach")),
+    *(("invocations", name) for name in ("list", "describe", "why", "replay", "check", "export", "attach")),
     *(("log", name) for name in ("read", "tail", "find-tail")),
     *(("jobs", name) for name in ("list", "describe", "wait", "items")),
     ("audit",),

@@ -5,9 +5,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import click
 import pytest
 
+from holdfast import ObjectContext, VirtualObject
+from holdfast.replaying import NotReplayable, check_journals
+from holdfast_cluster.admin.invocations.filter import InvocationFilter
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.invocations.journals import read_journals
+from tests import app
 from tests.cluster.real_node import RealNode
+from tests.waiting import eventually
 
 TESTS = "tests.app"
 APP = f"{TESTS}:desk"
@@ -151,6 +159,61 @@ def test_check_finds_incompatible_code_before_it_is_deployed(real: RealNode, key
     changed.write_text(PATCHED)
     assert "1 compatible, 0 incompatible" in real.done("invocations", "check", str(changed), *filters)
     real.done("invocations", "kill", invocation)
+
+
+def test_check_reads_all_invocations_unless_it_is_limited(real: RealNode, key: str) -> None:
+    ids = [waiting(real, f"{key}-{number}") for number in range(3)]
+    filters = ("--where", f"target_service_key LIKE '{key}-%'", "--json")
+    every = real.cli("invocations", "check", APP, *filters).json
+    assert (sorted(each["id"] for each in every["checked"]), every["more"]) == (sorted(ids), False)
+    some = real.cli("invocations", "check", APP, *filters, "--limit", "1").json
+    assert ([each["id"] for each in some["checked"]], some["more"]) == (ids[-1:], True)
+    assert real.cli("invocations", "check", APP, "--service", "dsek").code == 3, "a typing error proves nothing"
+    real.done("invocations", "kill", *ids)
+
+
+def test_an_invocation_that_is_purged_after_its_selection_is_left_out(real: RealNode, key: str) -> None:
+    gone, stays = waiting(real, f"{key}-1"), waiting(real, f"{key}-2")
+    with click.Context(click.Command("check")), connect(real.address) as node:
+        details, _ = read_journals(node, InvocationFilter(ids=(gone, stays)), 2)
+        real.done("invocations", "kill", gone)
+        real.cli("invocations", "purge", gone)
+        assert [each.invocation.id for each in details] == [stays]
+    real.done("invocations", "kill", stays)
+
+
+def test_exported_journals_are_replayed_without_a_cluster(real: RealNode, key: str, tmp_path: Path) -> None:
+    invocation, directory = waiting(real, key), tmp_path / "journals"
+    assert real.cli("invocations", "export", str(directory), "--key", f"{key}-absent").code == 3
+    with pytest.raises(NotReplayable, match="there is no journal"):
+        check_journals([app.desk], directory)
+    real.done("invocations", "export", str(directory), "--key", key, "--handler", "wait")
+    real.done("invocations", "kill", invocation)
+    [file] = directory.iterdir()
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert [(each.id, each.end) for each in check_journals([app.desk], directory)] == [(invocation, "waits")]
+
+    changed = VirtualObject("desk")
+
+    @changed.handler
+    async def wait(ctx: ObjectContext, what: str) -> None:
+        ctx.clear("awakeable")
+
+    with pytest.raises(AssertionError, match=f"(?s)1 of 1 journals don't fit.*{invocation}"):
+        check_journals([changed], file)
+    with pytest.raises(NotReplayable, match="serves only"):
+        check_journals([app.greeter], directory)
+    whole = file.read_bytes()
+    for damaged in (b"", b"{}", whole[: len(whole) // 2]):
+        file.write_bytes(damaged)
+        with pytest.raises(NotReplayable, match="not a whole journal"):
+            check_journals([app.desk], directory)
+
+
+def waiting(real: RealNode, key: str) -> str:
+    invocation = real.done("send", f"desk/{key}/wait", '"x"')
+    eventually(lambda: json.loads(real.done("call", f"desk/{key}/awakeable")), "it waits")
+    return invocation
 
 
 def test_an_embedded_endpoint_replays_too(

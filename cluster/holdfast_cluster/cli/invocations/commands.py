@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
@@ -35,6 +36,7 @@ from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result
 from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations import bulk_actions
+from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
 
@@ -43,10 +45,12 @@ if TYPE_CHECKING:
 
 INFO_CHARACTERS_MAX = 120
 
+_journals_limit_option = click.option("--limit", type=click.IntRange(1, 100_000), help="Only this many, the newest.")
+
 
 @click.group()
 def invocations() -> None:
-    """List, inspect, explain, replay, signal, cancel, pause, resume, restart, kill and purge invocations.
+    """List, inspect, explain, replay, export, signal, cancel, pause, resume, restart, kill and purge invocations.
 
     \b
     Examples:
@@ -170,12 +174,10 @@ def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: boo
 @invocations.command(short_help="Find invocations that new code would break.")
 @click.argument("app", metavar="APP")
 @filter_options
-@click.option(
-    "--limit", type=click.IntRange(1, 100_000), default=1_000, show_default=True, help="Maximum number, newest first."
-)
+@_journals_limit_option
 @client_options
-def check(app: str, limit: int, address: str, as_json: bool, **filters: object) -> None:
-    """Find in-flight invocations that are incompatible with the code of APP, before it takes them over.
+def check(app: str, limit: int | None, address: str, as_json: bool, **filters: object) -> None:
+    """Find all in-flight invocations that are incompatible with the code of APP, before it takes them over.
 
     Replays their journals against it, locally and without side effects. Do this before `deployments register --force`,
     `deployments move` and `invocations resume --on`; otherwise invocations stay on the code that they started with. The
@@ -190,10 +192,32 @@ def check(app: str, limit: int, address: str, as_json: bool, **filters: object) 
     if not selection.statuses:
         selection = replace(selection, statuses=bulk_actions.PAUSE.statuses + bulk_actions.RESUME.statuses)
     with connect(address) as node:
-        found, more = newest(node, selection, limit)
-        details = (add_list_items(node, read_detail(node, item.id, whole=True)) for item in found)
+        details, more = read_journals(node, selection, limit)
         checked = list(check_in_app(details, app))
     show_check(checked, more, as_json)
+
+
+@invocations.command(short_help="Save journals as files, for tests of new code.")
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@filter_options
+@_journals_limit_option
+@client_options
+def export(directory: Path, limit: int | None, address: str, as_json: bool, **filters: object) -> None:
+    """Save the journal of each matching invocation in DIRECTORY, where `holdfast.replaying.check_journals` reads it.
+
+    The files contain the invocations' inputs and results, as the cluster stores them.
+
+    \b
+    Example:
+      holdfast invocations export tests/journals --service orders --limit 50
+    """
+    with connect(address) as node:
+        details, more = read_journals(node, filter_of(filters), limit)
+        files = save_journals(details, directory)
+    if as_json:
+        print_json({"files": [str(each) for each in files], "more": more})
+    else:
+        click.echo(printable(f"saved {len(files):,} in {directory}" + ("; more match, see --limit" if more else "")))
 
 
 @invocations.command()

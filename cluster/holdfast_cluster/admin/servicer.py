@@ -431,7 +431,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
             list_workers(node, node.maintenance.others), add_other_processes(status, node, node.maintenance.others),
         )  # fmt: skip
         status.troubles.extend(problems.troubles)
-        status.findings.extend([*findings, *self._unresponsive(problems)])
+        status.findings.extend([*backup_findings(backup), *findings, *self._unresponsive(problems)])
         status.backup.CopyFrom(backup)
         status.queues.extend(workers.queues)
         return status

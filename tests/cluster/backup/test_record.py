@@ -101,8 +101,9 @@ async def test_the_status_does_not_pass_the_record_while_uploads_succeed(site, m
         assert min(response.status.lag_ms, 1_000 * metric(node, "lag_seconds")) >= asked_ms - stated_ms
         shown = await site.run("backup", "status", *address(node))
         assert (shown.exit_code, re.search(r"restorable +(\w+)", shown.stdout)[1]) == (1, "unknown")
-        shown = await site.run("cluster", "status", *address(node))
-        assert (shown.exit_code, "the backup is failing" in shown.stdout) == (1, True)
+        for command in (("cluster", "status"), ("status",), ("status", "--json")):
+            shown = await site.run(*command, *address(node))
+            assert (shown.exit_code, "the backup is failing" in shown.stdout) == (1, True)
 
 
 async def test_the_status_leaves_out_the_times_of_the_record_whose_snapshots_have_expired(site, monkeypatch):

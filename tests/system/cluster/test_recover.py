@@ -86,7 +86,8 @@ def test_a_cluster_is_recovered_from_one_disk_and_shuts_out_the_old_members(tmp_
         print(report)
         start_on(0, old_commands[0], *renamed)
         cluster.wait_until_ready([0], SECONDS_MAX)
-        assert holdfast("status", "--address", cluster.grpc[0]).startswith("PAUSED")
+        status = subprocess.run([SCRIPT, "status", "--address", cluster.grpc[0]], capture_output=True, text=True)
+        assert status.stdout.startswith("PAUSED")  # It exits with 1 until a node coordinates.
 
         # The lost disks return, as a majority and at their old addresses.
         returned = [

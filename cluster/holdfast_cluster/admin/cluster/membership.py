@@ -100,12 +100,18 @@ class ClusterAdmin:
         return status
 
     async def problems(self) -> list[pb.Finding]:
-        """Return the warnings and errors about nodes and partitions, the worst first."""
+        """Return the warnings and errors about nodes and partitions, the worst first.
+
+        A single node serves requests before it has elected itself as the coordinator, so that is no error there.
+        """
+        uncoordinated = pb.Finding.WARNING if self._node.router.alone else pb.Finding.ERROR
         try:
             status = await self.status()
         except Unavailable as error:
-            return [pb.Finding(severity=pb.Finding.ERROR, message=str(error))]
-        return [finding for finding in status.findings if finding.severity != pb.Finding.NOTE]
+            return [pb.Finding(severity=uncoordinated, message=str(error))]
+        worst = pb.Finding.ERROR if status.controller else uncoordinated
+        found = [finding for finding in status.findings if finding.severity != pb.Finding.NOTE]
+        return [pb.Finding(severity=min(each.severity, worst), message=each.message) for each in found]
 
     async def _partition_report(self, number: int) -> pb.Partition:
         """Return the leader's report on a partition, or only the partition's number if no leader responds."""

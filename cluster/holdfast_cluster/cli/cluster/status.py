@@ -29,8 +29,8 @@ def status(address: str, as_json: bool) -> None:
     be applied again after a restart. Below that are the queues of work that waits for capacity, and what needs
     attention in the whole cluster: silent nodes, partitions without a leader, invocations that are paused or keep
     failing, endpoints that don't respond, failing schedules, and sources
-    that make no progress. Exit code 4 when the node does not respond, 1 while invocations are stranded on a
-    version without workers, and otherwise 0 whatever it shows; for other problems, use `holdfast cluster status`.
+    that make no progress. Exit code 4 when the node does not respond, 1 while invocations are stranded or
+    `holdfast cluster status` reports an error, such as a failing backup, and otherwise 0 whatever it shows.
 
     With a token that is limited to services, it shows only what needs attention in those.
 
@@ -56,6 +56,8 @@ def status(address: str, as_json: bool) -> None:
     else:
         _print_status(response)
     _fail_if_stranded(response.troubles)
+    if error := next((each for each in response.findings if each.severity == admin_pb2.Finding.ERROR), None):
+        raise CommandFailed(error.message)
 
 
 def _print_status(response: admin_pb2.StatusResponse) -> None:

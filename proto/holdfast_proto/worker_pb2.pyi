@@ -29,6 +29,7 @@ class RegisterRequest(_message.Message):
     MANIFEST_FIELD_NUMBER: _builtins.int
     RAMP_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    TOKEN_SERVICES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     ramp: _builtins.int
     """The version's share of new invocations, in percent; absent for all. Later workers of a version can only raise it."""
@@ -36,6 +37,10 @@ class RegisterRequest(_message.Message):
     """A hash of the app's source files, if the version was computed from them and the manifest."""
     @_builtins.property
     def manifest(self) -> _endpoint_pb2.DiscoverResponse: ...
+    @_builtins.property
+    def token_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services to which the worker's token is limited, if it is. The node that takes the request overwrites this."""
+
     def __init__(
         self,
         *,
@@ -43,10 +48,11 @@ class RegisterRequest(_message.Message):
         manifest: _endpoint_pb2.DiscoverResponse | None = ...,
         ramp: _builtins.int | None = ...,
         source: _builtins.str = ...,
+        token_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "token_services", b"token_services", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ramp: _TypeAlias = _typing.Literal["ramp"]  # noqa: Y015
     _WhichOneofArgType__ramp: _TypeAlias = _typing.Literal["_ramp", b"_ramp"]  # noqa: Y015

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from typing import Any, cast
 
 from holdfast_proto.text import strip_input
@@ -52,6 +53,11 @@ def check_version(version: str) -> None:
             f"version {version[: VERSION_CHARACTERS_MAX + 1]!r} is invalid: use 1 to {VERSION_CHARACTERS_MAX} letters, "
             "digits and characters of ._+:@/-, starting with a letter or digit, as in shop-1.4.2"
         )
+
+
+def covers(patterns: Iterable[str], service: str) -> bool:
+    """Return whether a service has one of a token's names, or of its prefixes that end in ``*``."""
+    return any(service.startswith(each[:-1]) if each.endswith("*") else service == each for each in patterns)
 
 
 def parse_share(given: object) -> int:

@@ -467,9 +467,11 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Call
     target = request.target
     if not target.service or not target.handler:
         raise bad_request("target.service and target.handler must be set")
-    if caller.services is not None:
-        ingress.check_service(target.service, caller)
-    return ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
+    key = target.key if target.HasField("key") else None
+    if caller.services is None:
+        return ingress.callee(target.service, target.handler, key)
+    ingress.check_service(target.service, caller)
+    return ingress.callee(target.service, target.handler, key).for_caller(caller)
 
 
 def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | None, str | None]:

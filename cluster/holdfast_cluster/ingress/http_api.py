@@ -242,6 +242,8 @@ class IngressHttp:
     def _start(self, plan: Plan, request: Request, responder: Responder) -> None:
         """Start the call or send that ``plan`` describes. Raises IngressError."""
         headers, body = request.headers, request.body
+        if request.caller is not None and (callee := plan.callee.for_caller(http_caller(request))) is not plan.callee:
+            plan = msgspec.structs.replace(plan, callee=callee)
         limit_key = plan.limit_key
         if b"x-restate-limit-key" in headers:
             limit_key = _utf8(headers[b"x-restate-limit-key"], "x-restate-limit-key")

@@ -199,6 +199,8 @@ class IngestStream:
         if self._caller.services is not None:
             self._check_restrictions(target.service)
         callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
+        if self._caller.services is not None:
+            callee = callee.for_caller(self._caller)
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
         fresh = record_fresh_id(self._producer, record.offset)

@@ -57,6 +57,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
+from holdfast_partition_processor.catalog.limit_owners import forbidden_use
 from holdfast_partition_processor.invoker.protocol_versions import uses_restate_sdk
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.model.command import (
@@ -133,6 +134,10 @@ class Callee(msgspec.Struct, frozen=True):
     latency: LatencyCounts
     allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
     as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
+    limited_caller: Caller | None = None  # the sender, if its token is limited to services
+
+    def for_caller(self, caller: Caller) -> Callee:
+        return self if caller.services is None else replace(self, limited_caller=caller)
 
 
 class Ingress:
@@ -597,6 +602,10 @@ class Ingress:
             flow = self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
         except CatalogError as error:
             raise ingress_error.from_catalog(error) from None
+        if flow is not None and (caller := callee.limited_caller) is not None:
+            what = forbidden_use(self._catalog(), caller.services or (), flow, call_data.headers)
+            if what is not None:
+                raise IngressError(403, caller.needs_all_services(what))
         # A leader of an earlier release would overlook a deadline, so it can't be left to refuse the call.
         if flow is not None and flow.deadline_ms and (behind := self._behind(ENDINGS_FORMAT)):
             raise IngressError(503, f"deadline: {UpgradeIncomplete(behind)}")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container
 
 import msgspec
+
+from holdfast_proto.workers import covers
 
 ANONYMOUS = "anonymous"
 """The caller's name on a node that requires no tokens."""
@@ -27,7 +29,7 @@ class Caller(msgspec.Struct, frozen=True):
         return self.services is not None or not self.payloads
 
     def covers(self, service: str) -> bool:
-        return self.services is None or matches(self.services, service)
+        return self.services is None or covers(self.services, service)
 
     def owns(self, name: str, registered: Container[str]) -> bool:
         """Return whether the caller may use a name that the whole cluster shares, such as a limit's or a producer's.
@@ -54,8 +56,3 @@ class Caller(msgspec.Struct, frozen=True):
 
 ANYONE = Caller()
 """The caller on a node that requires no tokens."""
-
-
-def matches(patterns: Iterable[str], service: str) -> bool:
-    """Return whether a service has one of the names or prefixes."""
-    return any(service.startswith(each[:-1]) if each.endswith("*") else service == each for each in patterns)

@@ -29,7 +29,7 @@ from secrets import token_urlsafe
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_cluster.security.caller import Caller, matches
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import (
     ROLES,
     ROLES_THAT_NAME_SERVICES,
@@ -38,6 +38,7 @@ from holdfast_cluster.security.permissions import (
     roles_with,
 )
 from holdfast_proto.text import Unreadable, read
+from holdfast_proto.workers import covers
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
 NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,40}")
@@ -58,7 +59,7 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
 
     def covers(self, service: str) -> bool:
-        return self.services is None or matches(self.services, service)
+        return self.services is None or covers(self.services, service)
 
     def caller(self, name: str) -> Caller:
         services = None if self.services is None or "*" in self.services else self.services

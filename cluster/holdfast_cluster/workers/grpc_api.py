@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NoReturn, Protocol
 
 import grpc
@@ -170,6 +170,7 @@ class WorkersServicer:
         try:
             if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
                 raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
+            request.token_services[:] = self._token_services(authorization)
             router, serialized = self._node.router, request.SerializeToString()
             if router.alone:
                 answer = await self.register_at_leader(serialized)
@@ -191,6 +192,11 @@ class WorkersServicer:
             self._audit.done(caller, REGISTER_WORKER, audited)
             await self._audit.flush()
         return response
+
+    def _token_services(self, authorization: str | None) -> Sequence[str]:
+        """Return the services to which a token is limited; none if it may serve all."""
+        found = None if self._tokens is None else self._tokens.find(authorization or "")
+        return () if found is None else found[1].caller(found[0]).services or ()
 
     async def _is_foreign_version(self, version: str, context: Context) -> bool:
         """Return whether a version is registered with a service that the call's token does not cover."""
@@ -230,7 +236,7 @@ class WorkersServicer:
         share = request.ramp if request.HasField("ramp") else workers.FULL_SHARE
         if share > workers.FULL_SHARE or len(request.source) > workers.VERSION_CHARACTERS_MAX:
             raise InvalidRequest(f"ramp is at most {workers.FULL_SHARE} percent, and source is a hash")
-        offer = WorkerOffer(request.version, manifest, share, one_line(request.source))
+        offer = WorkerOffer(request.version, manifest, share, one_line(request.source), tuple(request.token_services))
         registration = await self._node.deployment_admin.register_version(offer)
         catalog = self._node.catalog
         deployment = catalog.deployments.get(registration.deployment.id, registration.deployment)

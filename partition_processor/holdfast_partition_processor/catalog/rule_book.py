@@ -16,6 +16,7 @@ Names that start with ``@`` (`SCOPE`) are the limits of scopes, which are namesp
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 from holdfast_partition_processor.model.flow import (
     NAME_CHARACTERS_MAX,
@@ -51,6 +52,15 @@ class RuleBook:
         patterns = [(name.split("/"), limit) for name, limit in rules.overrides if "*" in name]
         self._patterns = sorted(patterns, key=lambda item: [(-len(part), part) for part in item[0]], reverse=True)
         self._cache: dict[str, tuple[Limit | None, Use]] = {}
+
+    @cached_property
+    def services_by_name(self) -> dict[str, set[str]]:
+        """For each name or template in the code, the services that have handlers under it."""
+        found: dict[str, set[str]] = {}
+        for path, names in self.handlers.items():
+            for name in names:
+                found.setdefault(name, set()).add(path.partition("/")[0])
+        return found
 
     def is_own_name(self, name: str) -> bool:
         """Return whether ``name`` is the name of a registered service or handler."""

@@ -13,8 +13,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
+from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.in_use import offers_of, uses_of
 from holdfast_partition_processor.catalog.input_changes import changes_metadata
+from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_declarations
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
     Manifest,
@@ -49,6 +51,7 @@ class WorkerOffer(NamedTuple):
     manifest: Manifest
     share: int = FULL_SHARE
     source: str = ""
+    token_services: tuple[str, ...] = ()  # Empty unless its token is limited.
 
 
 def plan_version(
@@ -72,6 +75,12 @@ def plan_version(
     _check_types(catalog, manifest)
     source = ((SOURCE_METADATA, offer.source),) if offer.source else ()
     metadata = (*source, *changes_metadata(catalog.services, manifest.services, now_ms))
+    if offer.token_services:
+        try:
+            check_declarations(catalog, offer.token_services, manifest.services)
+        except BadFlow as error:
+            raise IncompatibleDeployment(str(error)) from None
+        metadata += ((TOKEN_METADATA, " ".join(offer.token_services)),)
     planned = plan_registration(catalog, manifest, address, id, now_ms, metadata=metadata)
     services = tuple(_with_running_starts(catalog, service, now_ms) for service in planned.deployment.services)
     deployment = replace(planned.deployment, services=services)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, FlowRefused, ResolvedHandler
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.limit_owners import check_step
 from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
 from holdfast_partition_processor.invoker.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
@@ -286,6 +287,8 @@ class FrameReader(msgspec.Struct, eq=False):
         is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
         try:
             flow = catalog.flows.of_step(message.limit, is_latest=is_latest) if message.limit else None
+            if flow is not None:
+                check_step(catalog, self.resolved.deployment, flow.uses[0].name)
         except BadFlow as error:
             raise InvalidFrame(f"StepLimit: {error}") from error
         if flow is not None and message.HasField("weight"):

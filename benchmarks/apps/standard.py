@@ -36,6 +36,7 @@ inventory = VirtualObject("inventory")
 checkout = Workflow("checkout")
 approval = Workflow("approval")
 agentflow = Workflow("agentflow")
+relay = Workflow("relay")
 failed_stages: set[tuple[str, str]] = set()
 
 
@@ -171,5 +172,15 @@ async def large(ctx: Context, document: Json) -> Json:
     return document
 
 
+@relay.main(name="run")
+async def pass_on(ctx: WorkflowContext, text: str) -> str:
+    return await ctx.call(echo, text)
+
+
+@bench.handler
+async def echo(ctx: Context, text: str) -> str:
+    return text
+
+
 if __name__ == "__main__":
-    serve([bench, counter, vault, inventory, checkout, approval, agentflow])
+    serve([bench, counter, vault, inventory, checkout, approval, agentflow, relay])

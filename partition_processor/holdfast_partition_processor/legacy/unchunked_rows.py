@@ -13,7 +13,7 @@ partition serves throughout.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Protocol
 
 from holdfast_partition_processor.model.file_table import FileTable
@@ -27,7 +27,7 @@ Groups = Mapping[bytes, dict[bytes, Any]]
 
 class UnchunkedTable(FileTable, Protocol):
     def for_thread(self) -> UnchunkedTable: ...
-    def write(self, writer: Any, groups: Groups, dropped: Iterable[bytes]) -> None: ...
+    def write(self, writer: Any, groups: Groups, dropped: Collection[bytes]) -> None: ...
 
 
 class UnchunkedResults:
@@ -58,7 +58,7 @@ class UnchunkedResults:
             yield found[0][0]
             start = found[0][0] + b"\x00"
 
-    def write(self, writer: Any, groups: Groups, dropped: Iterable[bytes]) -> None:
+    def write(self, writer: Any, groups: Groups, dropped: Collection[bytes]) -> None:
         values = dict.fromkeys(dropped, self._tombstone) | {group: rows[b""] for group, rows in groups.items() if rows}
         self._table.write(writer, {b"": values}, ())
 

@@ -84,6 +84,8 @@ VERSION_USE_FORMAT = 4
 """Introduced `VersionUse`. Before it, the newest version of workers is in use whether or not it has any."""
 KEPT_CALLS_FORMAT = 4
 """From this format on, a call can be pinned to the version of its caller."""
+RESULT_IN_JOURNAL_FORMAT = 4
+"""From this format on, OUTPUT holds a result only after the journal, which ends with it, is purged."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 

@@ -15,7 +15,7 @@ STEP_RECORDS        sortable invocation id   completion id u32               Ste
 RUN_COUNTS          b""                      18 bits of an invocation id     see `machine.invocation.references`
 PRODUCER_GAPS       b""                      hash of the producer's name     ProducerGaps
 ATTRIBUTES          attribute                sortable invocation id          empty
-OUTPUT              sortable invocation id   b""                             the result value
+OUTPUT              sortable invocation id   b""                             the result, once the journal is purged
 STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
 STATE               object                   state key                       value bytes, or Expiring
 EXPIRING            b""                      timer of the value              StateKey

@@ -5,7 +5,8 @@ sortable id, and the ``sub`` orders its rows. In the file the group is *dated*, 
 creation time::
 
     key    | created_ms u64 | sortable id | last sub in the chunk |
-    value  {sub: row, ...}
+    value  {sub: row, ...}     plain, or from format 4 on compressed
+           [CutFrame]          from format 4 on: one large journal entry; see `large_values`
 
 A write-back writes all that an invocation added to the table as one chunk. The ids of workflows and of calls with an
 idempotency key are hashes; with the creation time in front, their chunks are appended side by side instead of touching
@@ -26,6 +27,8 @@ import msgspec
 
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import Division, Frame, Table
+from holdfast_partition_processor.tables.compression import MAGIC, PLAIN_BYTES_MAX, Compressor, InvalidCompression
+from holdfast_partition_processor.tables.large_values import LARGE_FRAME_BYTES, CutFrame, LargeValues
 from holdfast_partition_processor.tables.overlay import TOMBSTONE, Rows, approximate_bytes
 from holdfast_partition_processor.tables.stored_table import StoredTable
 
@@ -37,6 +40,15 @@ FEW_ROWS = 32
 SUB_BYTES_IN_KEY = 200
 """Longer subs are cut off in keys. Those that begin alike therefore share a chunk, whatever its size."""
 IDS_AT_ONCE = 64
+LEVEL = 1
+COMPRESSED_BYTES_MIN = 400
+"""Smaller chunks are not compressed. They would shrink by too little to repay the time."""
+COMPRESSED_AT_ONCE = 128
+
+Encoded = tuple[bytes, bytes, bytes]
+"""A chunk's dated group, key and value."""
+
+_CUT = msgspec.msgpack.encode([None])[:1]  # An array of one element, whereas a plain chunk starts as a map.
 
 
 def chunks_of(table: Table[Any]) -> Table[Rows]:
@@ -85,15 +97,26 @@ class Owners:
 
 
 class ChunkedTable:
-    """Implements `FileTable` for a table that is stored in chunks. The methods that read raise StoreCorrupted."""
+    """Implements `FileTable` for a table that is stored in chunks. The methods that read raise StoreCorrupted.
 
-    def __init__(self, chunks: StoredTable, invocations: StoredTable) -> None:
+    Only the journal has ``values``.
+    """
+
+    def __init__(
+        self, table: Table[Any], chunks: StoredTable, invocations: StoredTable, values: LargeValues | None
+    ) -> None:
+        self._table = table
         self._chunks = chunks
         self._invocations = invocations
+        self._values = values
         self._encode = msgspec.msgpack.Encoder().encode
+        self._decode = chunks_of(table).decoder().decode
+        self._decode_cut = msgspec.msgpack.Decoder(tuple[CutFrame]).decode
+        self._compressor = Compressor(LEVEL)
 
     def for_thread(self) -> ChunkedTable:
-        return ChunkedTable(self._chunks.for_thread(), self._invocations.for_thread())
+        values = None if self._values is None else self._values.for_thread()
+        return ChunkedTable(self._table, self._chunks.for_thread(), self._invocations.for_thread(), values)
 
     # ------------------------------------------------------------ reading
 
@@ -123,14 +146,14 @@ class ChunkedTable:
             for group, row in invocations:
                 if not group.startswith(prefix):
                     return
-                if self._chunks.page(reader, _time_ordered_key(group, row.decode()), b"", 1)[0]:
+                if self._chunks.has_rows(reader(), _time_ordered_key(group, row.decode()), b""):
                     yield group
                 start = group + b"\x00"
 
     def rows_by_group(self, reader: Any) -> Iterator[tuple[bytes, Iterator[tuple[bytes, Any]]]]:
         """Yield the group and the rows, perhaps none, of each invocation. It is faster than `groups` with `rows`."""
         for group, row in self._invocations.rows(reader, b"", b""):
-            chunks = self._chunks.rows(reader, _time_ordered_key(group, row), b"")
+            chunks = self._decoded_chunks(reader, _time_ordered_key(group, row), b"")
             yield group, chain.from_iterable(sorted(chunk.items()) for _, chunk in chunks)
 
     def _stored_group(self, reader: Any, group: bytes) -> bytes | None:
@@ -140,34 +163,57 @@ class ChunkedTable:
 
     def _chunk_at(self, reader: Any, dated: bytes, sub: bytes) -> tuple[bytes | None, Rows]:
         """Return the key and rows of the chunk whose range has ``sub``, or None and no rows after the last chunk."""
-        found, _ = self._chunks.page(lambda: reader, dated, sub[:SUB_BYTES_IN_KEY], 1)
-        return (found[0][0], found[0][1].decode()) if found else (None, {})
+        return next(self._decoded_chunks(reader, dated, sub), (None, {}))
 
     def _chunks_from(self, reader: Any, group: bytes, start: bytes) -> Iterator[list[tuple[bytes, Any]]]:
         dated = self._stored_group(reader, group)
-        for _, chunk in () if dated is None else self._chunks.rows(reader, dated, start[:SUB_BYTES_IN_KEY]):
+        for _, chunk in () if dated is None else self._decoded_chunks(reader, dated, start):
             yield [(sub, chunk[sub]) for sub in sorted(chunk) if sub >= start]
+
+    def _decoded_chunks(self, reader: Any, dated: bytes, start: bytes) -> Iterator[tuple[bytes, Rows]]:
+        """Yield the key and rows of each chunk, from the one whose range has ``start``."""
+        for key, value in self._chunks.encoded_rows(reader, dated, start[:SUB_BYTES_IN_KEY]):
+            try:
+                if self._values is not None and value.startswith(_CUT):
+                    rows = {key: self._values.restore(reader, dated, self._decode_cut(value)[0])}
+                else:
+                    rows = self._decode(self._compressor.decompress(value) if value.startswith(MAGIC) else value)
+            except (msgspec.DecodeError, InvalidCompression) as error:
+                raise self._chunks.corrupted(f"not a chunk of this release: {error}", dated, key) from error
+            yield key, rows
 
     # ------------------------------------------------------------ writing
 
-    def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], owners: Owners) -> None:
-        """Delete the groups that were ``dropped``, then add the rows of ``groups``."""
+    def write(
+        self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes], owners: Owners, *, compress: bool
+    ) -> None:
+        """Delete the groups that were ``dropped``, then add the rows of ``groups``.
+
+        Unless ``compress`` is true, the chunks are plain, as format 3 requires.
+        """
         deleted = [dated for group in dropped if (dated := owners.stored(group)) is not None]
+        self._chunks.delete_groups(writer, deleted)
+        values = self._values if compress else None
+        if values is not None:
+            values.delete_groups(writer, deleted)
         added: list[tuple[bytes, Rows]] = []
+        rewritten: list[bytes] = []
         for group, rows in groups.items():
             if rows:
                 dated, is_new = owners.current(group)
-                if is_new or group in dropped:
+                if is_new or group in dropped or not self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
                     added.append((dated, rows))
                 else:
                     added += [(dated, chunk) for chunk in self._merged(writer, dated, rows)]
-        self._chunks.write_encoded(writer, self._encoded_chunks(added), deleted)
+                    rewritten.append(dated)
+        chunks = self._encoded_chunks(writer, added, values)
+        self._chunks.put_encoded(writer, self._compressed(chunks) if compress else chunks)
+        if values is not None:
+            for dated in rewritten:  # A replaced frame may have been the last one with its value.
+                values.delete_others(writer, dated, self._digests(writer, dated))
 
     def _merged(self, writer: Any, dated: bytes, rows: Rows) -> Iterator[Rows]:
-        """Yield ``rows``, merged with the stored chunks into whose ranges they fall, usually none."""
-        if not self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
-            yield rows
-            return
+        """Yield ``rows``, merged with the stored chunks into whose ranges they fall."""
         left = sorted(rows, reverse=True)
         while left:
             key, chunk = self._chunk_at(writer, dated, left[-1])
@@ -176,24 +222,60 @@ class ChunkedTable:
                 chunk[sub] = rows[sub]
             yield chunk
 
-    def _encoded_chunks(self, added: list[tuple[bytes, Rows]]) -> Iterator[tuple[bytes, bytes, bytes]]:
-        """Yield the group, key and encoded rows of each chunk. One at a time, they take no additional memory."""
+    def _digests(self, writer: Any, dated: bytes) -> set[bytes]:
+        """Return the digests of the large values to which a journal refers."""
+        chunks = self._chunks.encoded_rows(writer, dated, b"")
+        return {self._decode_cut(value)[0].digest for _, value in chunks if value.startswith(_CUT)}
+
+    def _encoded_chunks(
+        self, writer: Any, added: list[tuple[bytes, Rows]], values: LargeValues | None
+    ) -> Iterator[Encoded]:
+        """Yield the chunks, and store their large frames' values. One at a time, they take no additional memory."""
         encode = self._encode
         for dated, rows in added:
-            if len(rows) <= FEW_ROWS and (len(encoded := encode(rows)) <= CHUNK_BYTES_MAX or len(rows) == 1):
+            is_small = len(rows) <= FEW_ROWS and (values is None or _longest_frame(rows) < LARGE_FRAME_BYTES)
+            if is_small and (len(encoded := encode(rows)) <= CHUNK_BYTES_MAX or len(rows) == 1):
                 yield dated, max(rows)[:SUB_BYTES_IN_KEY], encoded
-            else:
-                for key, chunk in _split(rows):
+                continue
+            for key, chunk in _split(rows):
+                if values is not None and len(chunk) == 1 and _longest_frame(chunk) >= LARGE_FRAME_BYTES:
+                    yield dated, key, encode((values.cut(writer, dated, chunk[key]),))
+                else:
                     yield dated, key, encode(chunk)
+
+    def _compressed(self, chunks: Iterator[Encoded]) -> Iterator[Encoded]:
+        """Yield the chunks, in another order, and compressed where that is worthwhile."""
+        batch: list[Encoded] = []
+        for chunk in chunks:
+            if not COMPRESSED_BYTES_MIN <= len(chunk[2]) <= PLAIN_BYTES_MAX or chunk[2].startswith(_CUT):
+                yield chunk
+                continue
+            batch.append(chunk)
+            if len(batch) == COMPRESSED_AT_ONCE:
+                yield from self._compressed_batch(batch)
+                batch = []
+        yield from self._compressed_batch(batch)
+
+    def _compressed_batch(self, batch: list[Encoded]) -> Iterator[Encoded]:
+        compressed = self._compressor.compress_all([plain for _, _, plain in batch])
+        for (dated, key, plain), value in zip(batch, compressed, strict=True):
+            yield dated, key, value if len(value) < len(plain) else plain
+
+
+def _longest_frame(rows: Rows) -> int:
+    return max([len(frame.raw) for frame in rows.values()])
 
 
 def _split(rows: Rows) -> Iterator[tuple[bytes, Rows]]:
-    """Yield ``rows`` as chunks within the limits, each with its key."""
+    """Yield ``rows`` as chunks within the limits, each with its key. A large frame gets a chunk of its own."""
     chunk: Rows = {}
     key, size = b"", 0
     for sub in sorted(rows):
         row = rows[sub]
-        row_bytes = len(sub) + (len(row.raw) if type(row) is Frame else approximate_bytes(row))
+        if type(row) is not Frame:
+            row_bytes = len(sub) + approximate_bytes(row)
+        else:
+            row_bytes = len(sub) + (len(row.raw) if len(row.raw) < LARGE_FRAME_BYTES else CHUNK_BYTES_MAX)
         size += row_bytes
         is_full = size > CHUNK_BYTES_MAX or len(chunk) >= CHUNK_ROWS_MAX
         if is_full and chunk and sub[:SUB_BYTES_IN_KEY] != key:

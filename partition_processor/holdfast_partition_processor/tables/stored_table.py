@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Protocol
 
@@ -99,15 +99,43 @@ class StoredTable:
             body = rf.split_long(body)[2]
         return self._row(key, body)
 
+    def get_encoded(self, reader: Any, group: bytes, sub: bytes) -> bytes | None:
+        """Return a row as `put_encoded` received it, or None if it does not exist. Raises StoreCorrupted."""
+        key = rf.group_prefix(group) + sub
+        try:
+            value = reader.get(key, db=self._db)
+        except self._library_error as error:
+            raise StoreCorrupted(self._path, str(error), self.name, key) from error
+        return None if value is None else self._checked(key, value)
+
+    def encoded_rows(self, reader: Any, group: bytes, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield a group's rows from ``start`` on, as `put_encoded` received them. Raises StoreCorrupted."""
+        prefix = rf.group_prefix(group)
+        seek, rows_max, more = prefix + start, 1, True  # A look-up reads only the first.
+        while more:
+            batch, more = self._read_batch(reader, prefix, seek, rows_max)
+            for key, value in batch:
+                yield key[len(prefix) :], self._checked(key, value)
+                seek, rows_max = key + b"\x00", BATCH_ROWS
+
     def has_rows(self, reader: Any, group: bytes, start: bytes) -> bool:
         """Return whether the group has a row at or after ``start``, which is short enough to be in a key as it is."""
+        return self.first_sub(reader, group, start) is not None
+
+    def first_sub(self, reader: Any, group: bytes, start: bytes) -> bytes | None:
+        """Return the group's first sub from ``start`` on, as its key holds it, or None. The row is not read."""
         prefix = rf.group_prefix(group)
         if reader is not self._reader:
             self._reader, self._cursor = reader, reader.cursor(self._db)
         try:
-            return bool(self._cursor.set_range(prefix + start) and self._cursor.key().startswith(prefix))
+            key: bytes = self._cursor.key() if self._cursor.set_range(prefix + start) else b""
         except self._library_error as error:
             raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
+        return key[len(prefix) :] if key.startswith(prefix) else None
+
+    def corrupted(self, what: str, group: bytes, sub: bytes) -> StoreCorrupted:
+        """Return the error for a row whose content its reader has found to be damaged."""
+        return StoreCorrupted(self._path, what, self.name, rf.group_prefix(group) + sub)
 
     def page(
         self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
@@ -318,7 +346,7 @@ class StoredTable:
         with reader.cursor(self._db) as cursor:
             return bytes(cursor.key())[len(rf.group_prefix(b"")) :] if cursor.last() else b""
 
-    def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Iterable[bytes]) -> None:
+    def write(self, writer: Any, groups: Mapping[bytes, Rows], dropped: Collection[bytes]) -> None:
         """Delete the ``dropped`` groups, and then write the rows and tombstones of ``groups``.
 
         All rows are put in one call, because each call to the library releases the GIL and must then wait for it.
@@ -326,8 +354,8 @@ class StoredTable:
         deleted: list[bytes] = []
         prefix = rf.group_prefix(b"")
         self._counts.invalidate(writer.id(), (prefix + sub for sub in groups.get(b"", ())))
+        self.delete_groups(writer, dropped)
         with writer.cursor(self._db) as cursor:
-            _delete_groups(cursor, dropped)
             cursor.putmulti(self._encoded(groups, deleted))
         if len(deleted) > writer.stat(self._db)["entries"]:
             # Rows that were put and deleted within one write-back are not in the file. One scan beats a lookup of each.
@@ -336,11 +364,28 @@ class StoredTable:
         for key in deleted:
             writer.delete(key, db=self._db)
 
-    def write_encoded(self, writer: Any, rows: Iterable[tuple[bytes, bytes, bytes]], dropped: Iterable[bytes]) -> None:
-        """Delete the ``dropped`` groups, and then write ``rows``: each a group, a sub and the encoded row. The groups
-        and subs must be short enough to be in a key as they are, and the table must not be `counted`."""
+    def delete_groups(self, writer: Any, groups: Collection[bytes]) -> None:
+        """Delete all rows of the groups, in one pass of a cursor.
+
+        Neighbouring groups form a range, which needs one seek. So do groups without rows, up to the next stored key.
+        """
+        if not groups or not writer.stat(self._db)["entries"]:
+            return
         with writer.cursor(self._db) as cursor:
-            _delete_groups(cursor, dropped)
+            key = b""
+            for prefix in sorted(map(rf.group_prefix, groups)):
+                if key < prefix:
+                    key = cursor.key() if cursor.set_range(prefix) else b""
+                while key.startswith(prefix):
+                    cursor.delete()  # This moves the cursor to the next row.
+                    key = cursor.key()
+                if not key:
+                    return
+
+    def put_encoded(self, writer: Any, rows: Iterable[tuple[bytes, bytes, bytes]]) -> None:
+        """Write ``rows``: each a group, a sub and the encoded row. The groups and subs must be short enough to be in a
+        key as they are, and the table must not be `counted`."""
+        with writer.cursor(self._db) as cursor:
             cursor.putmulti(
                 (key := rf.group_prefix(group) + sub, rf.encode_value(key, row)) for group, sub, row in rows
             )
@@ -441,14 +486,6 @@ class StoredRow:
         """Check and decode the row, or raise StoreCorrupted."""
         body = self._table._checked(self._key, self._value)
         return self._table._row(self._key, rf.split_long(body)[2] if self.is_long else body)
-
-
-def _delete_groups(cursor: Any, groups: Iterable[bytes]) -> None:
-    for group in groups:
-        begin = rf.group_prefix(group)
-        found = cursor.set_range(begin)
-        while found and cursor.key().startswith(begin):
-            found = cursor.delete()  # This moves the cursor to the next row.
 
 
 def _first(pair: tuple[bytes, StoredRow]) -> bytes:

@@ -51,7 +51,7 @@ async def test_replicas_that_write_back_at_different_entries_have_the_same_diges
         memory, store = MemoryStorage(), LmdbStore.open(tmp_path / name, partition=0)
         machines = [StateMachine(storage, seed % PARTITIONS, PARTITIONS) for storage in (memory, store)]
         for index, (now_ms, commands) in enumerate(log, 1):
-            batch = c.Batch(2 if index <= upgrade_at else 3, now_ms, tuple(commands))
+            batch = c.Batch(2 if index <= upgrade_at else 3 + seed % 2, now_ms, tuple(commands))
             assert machines[0].apply(index, batch) == machines[1].apply(index, batch)
             if rng.random() < chance:
                 await store.flush(index)

@@ -55,7 +55,7 @@ async def main():
     store.put(t.META, b"", t.FORMAT, 3)
     await store.flush(2)
     # The next write-back is killed after it has deleted rows of the earlier layout, and before it writes their chunks.
-    ChunkedTable.write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+    ChunkedTable.write = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
     await store.flush(3)
 asyncio.run(main())
 """

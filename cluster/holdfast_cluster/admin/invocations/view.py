@@ -27,7 +27,7 @@ from holdfast_cluster.admin.invocations.journal_view import entry as entry_messa
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
-from holdfast_partition_processor.machine.invocation.queries import events_of
+from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
 from holdfast_partition_processor.machine.journal.notification import failure_message
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
@@ -219,7 +219,7 @@ def invocation_detail(
     invocation = invocation_message(row, partition, describe_wait(row, storage), attempt)
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
-        output = storage.get(t.OUTPUT, t.sortable_id(row.id), b"") or b""
+        output = result_value(storage, row)
         detail.output = output if len(output) <= OUTPUT_BYTES_MAX else b""
     if not request.journal_from:
         detail.events.extend(map(_event, events_of(storage, row.id)))

@@ -31,9 +31,19 @@ def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | No
         return None
     if row.failure is not None:
         return InvocationCompleted(row.id, None, row.failure)
-    value = storage.get(t.OUTPUT, t.sortable_id(row.id), b"")
-    assert value is not None, "a completed invocation has a failure or a value"
-    return InvocationCompleted(row.id, value, None)
+    return InvocationCompleted(row.id, result_value(storage, row), None)
+
+
+def result_value(storage: TableReader, row: Invocation) -> bytes:
+    """Return the result of an invocation that has succeeded: from its journal, or from OUTPUT if that is purged."""
+    group = t.sortable_id(row.id)
+    if not row.output_index:
+        value = storage.get(t.OUTPUT, group, b"")
+        assert value is not None, "a completed invocation has a failure or a value"
+        return value
+    frame = storage.get(t.JOURNAL, group, t.number_key(row.output_index))
+    assert frame is not None, "a journal has no gaps"
+    return pb.OutputCommandMessage.FromString(frame.raw[HEADER_BYTES:]).value.content
 
 
 def events_of(storage: TableReader, invocation_id: bytes) -> list[Event]:

@@ -10,6 +10,8 @@ The two periods may end in either order. The row and the result remain until the
 lost its leader can still read the result. After the completion retention, however, a new call with the same idempotency
 key or workflow key starts a new invocation (`is_expired`).
 
+The result is read from the journal's Output frame. It is copied to OUTPUT only if the journal is purged first.
+
 The stream has a retention of its own, so that readers can reach its end. The result remains for that long too.
 """
 
@@ -22,13 +24,14 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import references
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
+from holdfast_partition_processor.machine.invocation.queries import result_value
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, step_records
 from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
+from holdfast_partition_processor.model.release import RESULT_IN_JOURNAL_FORMAT, STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 
 _WORKFLOW_RUN, _PURGE = HandlerType.WORKFLOW_RUN, TimerKind.PURGE  # Enum members are slow to read.
@@ -41,15 +44,15 @@ def retention_ms(row: Invocation) -> int:
 
 
 def retain(context: ApplyContext, update: InvocationUpdate, value: bytes | None, longest_ms: int) -> None:
-    """Store the result of an invocation that has just completed, and set the timers that purge its rows.
+    """Retain the result of an invocation that has just completed, and set the timers that purge its rows.
 
     ``longest_ms`` is its `retention_ms`."""
     row = update.row
-    if value is not None:
+    if value is not None and (row.journal_retention_ms <= 0 or context.format < RESULT_IN_JOURNAL_FORMAT):
         context.storage.put(t.OUTPUT, update.sub, b"", value)
     context.set_timer(row.completed_ms + longest_ms, t.timer(_PURGE, row.id))
     if row.journal_retention_ms <= 0:
-        purge_journal(context, update)
+        _clear_journal(context, update)
     elif row.journal_retention_ms < longest_ms:
         context.set_timer(journal_due_ms(row), t.timer(TimerKind.PURGE_JOURNAL, row.id))
     if row.stream is not None and row.stream.kept_ms < longest_ms:
@@ -98,6 +101,13 @@ def _stream_due_ms(row: Invocation) -> int:
 
 def purge_journal(context: ApplyContext, update: InvocationUpdate) -> None:
     """Delete the invocation's journal, events and log lines, but not its result."""
+    row = update.row
+    if row.failure is None and context.format >= RESULT_IN_JOURNAL_FORMAT:
+        context.storage.put(t.OUTPUT, update.sub, b"", result_value(context.storage, row))
+    _clear_journal(context, update)
+
+
+def _clear_journal(context: ApplyContext, update: InvocationUpdate) -> None:
     _delete_journal(context, update)
     cleared = {"journal_length": 0, "journal_bytes": 0, "events": 0, "commands": 0, "output_index": 0, "logged": None}
     _save(context, update, journal_purged=True, **cleared)

@@ -16,7 +16,7 @@ need postgresql initdb
 need pgbouncer pgbouncer
 need nginx nginx
 need nodejs node
-need npm npm  # `make tools` installs Azurite with it, which Debian does not package.
+need npm npm  # `make tools` installs Azurite and the TypeScript client of MCP with it, which Debian does not package.
 need git git
 need iproute2 ip
 need nftables nft

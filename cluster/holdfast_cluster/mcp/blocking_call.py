@@ -7,7 +7,8 @@ for open questions. A question reaches the client in one of two ways:
 * Since then, the call returns "input required", and the client repeats it with the answers and the *request state*.
   That is the task's id and the stream's offset, so any gateway can continue the call.
 
-A client that supports neither can't answer, so the question is rejected and the handler decides what follows.
+For a client that supports neither, the wait ends, and the handle tells its model to ask the user. If the client takes
+no handles, the question is rejected and the handler decides what follows.
 """
 
 from __future__ import annotations
@@ -18,23 +19,26 @@ from contextlib import aclosing, suppress
 
 import mcp_types as mcp
 import msgspec
-from mcp import MCPError
-from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 
 from holdfast._client.connection import next_offset
 from holdfast._client.ingress import UNAVAILABLE
 from holdfast._handler.questions import Question
 from holdfast.ingress_errors import IngressError
+from holdfast_cluster.mcp.clients import Client
+from holdfast_cluster.mcp.elicitations import Elicitations
 from holdfast_cluster.mcp.forms import Form
 from holdfast_cluster.mcp.questions import question_in
-from holdfast_cluster.mcp.requests import Context
-from holdfast_cluster.mcp.schemas import InvalidInput
-from holdfast_cluster.mcp.tasks import RETRY_SECONDS, Task, Tasks, UnknownTask, status_message, while_unavailable
-from holdfast_cluster.mcp.tools import tool_error
+from holdfast_cluster.mcp.tasks import (
+    OUTAGE_SECONDS_MAX,
+    RETRY_SECONDS,
+    Task,
+    Tasks,
+    UnknownTask,
+    status_message,
+    while_unavailable,
+)
 from holdfast_proto import ingress_pb2 as ingress
 
-OUTAGE_SECONDS_MAX = 600.0
-"""How long a call waits while no node responds."""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 4.0
 """The interval between two reads of the state. It is shortest after a question appears, and then doubles."""
 HEARTBEAT_SECONDS = 5.0
@@ -47,6 +51,14 @@ CANNOT_ANSWER = "this MCP client supports neither elicitation nor the tasks exte
 Outcome = mcp.CallToolResult | mcp.InputRequiredResult
 
 
+class Unfinished(msgspec.Struct, frozen=True):
+    """The state of a call when a wait for it ends early."""
+
+    status: str
+    questions: list[Question]
+    """The questions that the client's model must put to the user."""
+
+
 def parse_request_state(state: str) -> tuple[str, int]:
     """Return the task's id and the stream's offset. Raises UnknownTask."""
     task_id, _, offset = state.rpartition(":")
@@ -56,38 +68,44 @@ def parse_request_state(state: str) -> tuple[str, int]:
 
 
 class BlockingCall:
-    """One ``tools/call`` request that waits. Its methods can raise IngressError, CodecFailed and UnknownTask."""
+    """One request that waits. Its methods can raise IngressError, CodecFailed and UnknownTask."""
 
-    def __init__(self, tasks: Tasks, task: Task, context: Context, offset: int = 0) -> None:
+    def __init__(
+        self, tasks: Tasks, elicitations: Elicitations, task: Task, client: Client, offset: int = 0, *,
+        relays_questions: bool, form_meta: mcp.RequestParamsMeta | None = None,
+    ) -> None:  # fmt: skip
+        """``relays_questions`` tells whether a question ends the wait if the client has no forms."""
         self._tasks = tasks
+        self._elicitations = elicitations
         self._task = task
-        self._context = context
+        self._client = client
         self._offset = offset
+        self._relays_questions = relays_questions
+        self._form_meta = form_meta
         self._progress = offset  # An offset counts at least the items that earlier requests have reported.
         self._reported_at = time.monotonic()
         self._status = "accepted"
         self._question_announced = asyncio.Event()
-        self._elicitations: dict[str, asyncio.Task[None]] = {}
 
-    async def deliver(self, responses: mcp.InputResponses) -> None:
-        """Deliver the responses with which the client has repeated the call."""
-        _, questions = await self._state()
-        for question in questions:
-            if isinstance(response := responses.get(question.id), mcp.ElicitResult):
-                await self._answer(question, response)
-
-    async def outcome(self, stopping: asyncio.Event) -> Outcome:
-        """Wait for the result, for questions that the client must answer in a new request, or for ``stopping``."""
+    async def outcome(
+        self, stopping: asyncio.Event, deadline: float | None, responses: mcp.InputResponses | None = None
+    ) -> Outcome | Unfinished:
+        """Wait for the result, for questions that need a new request, for ``stopping``, or for the loop's time
+        ``deadline``. ``responses`` are those with which the client has repeated the call.
+        """
+        given = {name: each for name, each in (responses or {}).items() if isinstance(each, mcp.ElicitResult)}
+        await self._tasks.settle(self._task, given)
         waits = [asyncio.create_task(each) for each in (self._follow(), self._watch(), self._keep_alive(stopping))]
+        timeout = None if deadline is None else deadline - asyncio.get_running_loop().time()
         try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            return next(wait for wait in waits if wait.done()).result()
+            await asyncio.wait(waits, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            return next((wait.result() for wait in waits if wait.done()), Unfinished(self._status, []))
         finally:
-            for pending in (*waits, *self._elicitations.values()):
+            for pending in waits:
                 if not pending.cancel() and not pending.cancelled():
                     pending.exception()  # A second error is a consequence of the one that is raised.
 
-    async def _follow(self) -> Outcome:
+    async def _follow(self) -> mcp.CallToolResult:
         """Report the stream's items, and return the result."""
         while True:
             try:
@@ -98,7 +116,7 @@ class BlockingCall:
             await asyncio.sleep(RETRY_SECONDS)
             await self._state()  # After a long outage, a workflow's id may belong to the run of another caller.
 
-    async def _read_stream(self) -> Outcome:
+    async def _read_stream(self) -> mcp.CallToolResult:
         invocation = ingress.AttachRequest(invocation_id=self._task.invocation_id)
         request = ingress.StreamRequest(invocation=invocation, offset=self._offset)
         async with aclosing(self._tasks.node.stream(request)) as batches:
@@ -113,10 +131,11 @@ class BlockingCall:
                     await self._report(_text_of(item))
                 self._offset = next_offset(batch, self._offset)
                 if batch.HasField("result"):
+                    self._elicitations.show(self._client.context, self._task, [])
                     return self._tasks.result_of(self._task, batch.result)
         raise AssertionError("a stream ends with its result")
 
-    async def _watch(self) -> Outcome:
+    async def _watch(self) -> mcp.InputRequiredResult | Unfinished:
         """Poll the state, and bring open questions to the client."""
         seconds = POLL_SECONDS_MAX if self._offset == 0 else POLL_SECONDS_MIN
         while True:
@@ -125,19 +144,20 @@ class BlockingCall:
             seconds = POLL_SECONDS_MIN if self._question_announced.is_set() else min(2 * seconds, POLL_SECONDS_MAX)
             self._question_announced.clear()
             status, questions = await self._state()
-            if not self._supports_forms():
-                for question in questions:
-                    await self._reject(question, CANNOT_ANSWER)
-            elif self._context.protocol_version not in MODERN_PROTOCOL_VERSIONS:
-                self._elicit(questions)
-            elif questions:
+            self._status = "waiting for an answer" if questions else status
+            if self._client.supports_forms and self._client.has_session:
+                self._elicitations.show(self._client.context, self._task, questions, self._form_meta)
+            elif questions and self._client.supports_forms:
                 return mcp.InputRequiredResult(
                     input_requests={each.id: mcp.ElicitRequest(params=Form(each).params) for each in questions},
                     request_state=f"{self._task.id}:{self._offset}",
                 )
-            self._status = "waiting for an answer" if questions else status
+            elif questions and self._relays_questions:
+                return Unfinished(self._status, questions)
+            else:
+                await self._tasks.settle(self._task, {question.id: CANNOT_ANSWER for question in questions})
 
-    async def _keep_alive(self, stopping: asyncio.Event) -> Outcome:
+    async def _keep_alive(self, stopping: asyncio.Event) -> Unfinished:
         """Report the status whenever the call has been silent, until the gateway stops."""
         while not stopping.is_set():
             silence_ends = self._reported_at + HEARTBEAT_SECONDS
@@ -145,7 +165,7 @@ class BlockingCall:
                 await asyncio.wait_for(stopping.wait(), silence_ends - time.monotonic())
             if time.monotonic() >= self._reported_at + HEARTBEAT_SECONDS:
                 await self._report(self._status)
-        return tool_error(f"the gateway is stopping; the call continues as {self._task.invocation_id}, don't repeat it")
+        return Unfinished(self._status, [])
 
     async def _state(self) -> tuple[str, list[Question]]:
         async def read() -> tuple[str, list[Question]]:
@@ -154,47 +174,10 @@ class BlockingCall:
 
         return await while_unavailable(read, OUTAGE_SECONDS_MAX)
 
-    def _supports_forms(self) -> bool:
-        declared = self._context.session.client_capabilities
-        elicitation = declared.elicitation if declared is not None else None
-        # A capability without modes, as in revision 2025-06-18, means forms.
-        return elicitation is not None and (elicitation.form is not None or elicitation.url is None)
-
-    def _elicit(self, questions: list[Question]) -> None:
-        """Send a request for each new question, and withdraw the requests for those that have closed."""
-        open_ids = {question.id for question in questions}
-        for question_id, elicitation in list(self._elicitations.items()):
-            if elicitation.done():
-                elicitation.result()
-            elif question_id not in open_ids:
-                self._elicitations.pop(question_id).cancel()
-        for question in questions:
-            if question.id not in self._elicitations:
-                self._elicitations[question.id] = asyncio.create_task(self._ask(question))
-
-    async def _ask(self, question: Question) -> None:
-        params, context = Form(question).params, self._context
-        try:
-            response = await context.session.elicit_form(params.message, params.requested_schema, context.request_id)
-        except (MCPError, ValueError) as error:
-            await self._reject(question, f"the MCP client failed to ask its user: {error}")
-        else:
-            await self._answer(question, response)
-
-    async def _answer(self, question: Question, response: mcp.ElicitResult) -> None:
-        """Deliver a response. An invalid one closes the question, because no response can tell the client to retry."""
-        try:
-            await while_unavailable(lambda: self._tasks.answer(question, response), OUTAGE_SECONDS_MAX)
-        except InvalidInput as error:
-            await self._reject(question, f"the answer is invalid: {error}")
-
-    async def _reject(self, question: Question, reason: str) -> None:
-        await while_unavailable(lambda: self._tasks.reject(question, reason), OUTAGE_SECONDS_MAX)
-
     async def _report(self, message: str) -> None:
         self._progress += 1
         self._reported_at = time.monotonic()
-        await self._context.session.report_progress(self._progress, None, message[:MESSAGE_CHARACTERS_MAX])
+        await self._client.context.session.report_progress(self._progress, None, message[:MESSAGE_CHARACTERS_MAX])
 
 
 def _text_of(item: bytes) -> str:

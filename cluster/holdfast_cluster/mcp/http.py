@@ -25,6 +25,7 @@ from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
+from holdfast_cluster.mcp.clients import Limits
 from holdfast_cluster.mcp.gateway import Gateway
 from holdfast_cluster.mcp.node_client import NodeClient
 from holdfast_cluster.mcp.requests import Context
@@ -60,9 +61,9 @@ class HttpOptions(msgspec.Struct, frozen=True):
     """The values that a request's Origin header may have. Requests without one, from programs, are always allowed."""
 
 
-async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOptions) -> None:
+async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOptions, limits: Limits) -> None:
     """Serve until SIGTERM or SIGINT."""
-    gateway = Gateway(node, _caller_of)
+    gateway = Gateway(node, _caller_of, limits)
     hosts = [pattern for name in (*LOOPBACK_NAMES, *options.hosts) for pattern in (name, f"{name}:*")]
     sessions = StreamableHTTPSessionManager(
         gateway.server,

@@ -22,6 +22,7 @@ MESSAGE_CHARACTERS_MAX = 500
 """Limit on a validation message, which quotes the invalid value."""
 _ROOT_KEYWORDS = (DEFINITIONS, "$schema")
 _COMBINATORS = frozenset({"allOf", "anyOf", "oneOf", "not", "if", "patternProperties", REFERENCE})
+_PORTABLE_KEYWORDS = ("type", "required", "enum", "const", "title", "description")
 
 
 class InvalidInput(Exception):
@@ -90,6 +91,46 @@ def _relocated(node: Any, location: str) -> Any:
     if isinstance(reference, str) and re.match("#(/|$)", reference) and not reference.startswith(POINTER):
         copy[REFERENCE] = location + reference[1:]
     return copy
+
+
+def portable(schema: Schema) -> Schema:
+    """Return a schema that accepts at least the same values, and that every validator compiles and reads alike.
+
+    The TypeScript client applies draft 7, asserts formats, and compiles patterns as JavaScript. So the result keeps
+    only the shape of the value and its descriptions.
+    """
+    definitions = schema.get(DEFINITIONS, {})
+
+    def convert(node: Any) -> Schema:
+        if not isinstance(node, dict):
+            return {}
+        kept = {name: node[name] for name in _PORTABLE_KEYWORDS if name in node}
+        if kept.get("enum") == []:  # The TypeScript client can't compile it.
+            del kept["enum"]
+        if node.get("nullable"):  # OpenAPI's way to allow null
+            return {name: kept[name] for name in ("title", "description") if name in kept}
+        reference = node.get(REFERENCE)
+        if isinstance(reference, str) and reference.startswith(POINTER) and reference[len(POINTER) :] in definitions:
+            kept[REFERENCE] = reference
+        if not isinstance(node.get("required", []), list):
+            del kept["required"]
+        if isinstance(node.get("properties"), dict):
+            kept["properties"] = {name: convert(member) for name, member in node["properties"].items()}
+        if isinstance(node.get("additionalProperties"), dict) and "patternProperties" not in node:
+            kept["additionalProperties"] = convert(node["additionalProperties"])
+        if "prefixItems" in node:
+            is_closed = node.get("items") is False or node.get("maxItems") == len(node["prefixItems"])
+            kept["items"] = {"anyOf": [convert(item) for item in node["prefixItems"]]} if is_closed else {}
+        elif "items" in node:
+            kept["items"] = convert(node["items"])
+        if options := node.get("anyOf") or node.get("oneOf"):  # Without their constraints, options may overlap.
+            kept["anyOf"] = [convert(option) for option in options]
+        if "allOf" in node:
+            kept["allOf"] = [convert(part) for part in node["allOf"]]
+        return kept
+
+    converted = {name: convert(definition) for name, definition in definitions.items()}
+    return convert(schema) | {"type": "object"} | ({DEFINITIONS: converted} if converted else {})
 
 
 def validate(value: Any, schema: Schema) -> None:

@@ -11,17 +11,18 @@ import anyio
 from mcp.server.stdio import stdio_server
 from mcp.shared.message import SessionMessage
 
+from holdfast_cluster.mcp.clients import Limits
 from holdfast_cluster.mcp.gateway import Gateway
 from holdfast_cluster.mcp.node_client import NodeClient
 from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.tokens import TOKEN
 
 
-async def serve_stdio(node: NodeClient, token: str | None) -> None:
+async def serve_stdio(node: NodeClient, token: str | None, limits: Limits) -> None:
     """Serve until stdin ends. The caller is the holder of ``token``, with which the gateway reaches the cluster."""
     named = TOKEN.fullmatch(token or "")
     caller = ANYONE if named is None else Caller(named[1])  # The node enforces the token's list of services.
-    gateway = Gateway(node, lambda context: caller)
+    gateway = Gateway(node, lambda context: caller, limits)
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # An orderly exit would wait for the thread that reads stdin.
     sender, requests = anyio.create_memory_object_stream[SessionMessage | Exception]()
 

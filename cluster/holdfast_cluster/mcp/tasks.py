@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from hmac import compare_digest
 from secrets import token_urlsafe
 from typing import TypeVar
@@ -27,6 +27,7 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.mcp.forms import Form
 from holdfast_cluster.mcp.node_client import NodeClient
 from holdfast_cluster.mcp.questions import QuestionReader
+from holdfast_cluster.mcp.schemas import InvalidInput
 from holdfast_cluster.mcp.tools import Output, Tool, tool_error
 from holdfast_cluster.security.caller import Caller
 from holdfast_proto import admin_pb2 as admin
@@ -43,7 +44,12 @@ SECRET_BYTES = 24
 START_SECONDS_MAX = 60.0
 """Time during which the request that starts a call is repeated while no node responds."""
 RETRY_SECONDS = 0.5
+OUTAGE_SECONDS_MAX = 600.0
+"""How long a call that has started waits while no node responds."""
 CONFLICT = 409
+DECLINED = "the user declined"
+_ENDED_FROM_OUTSIDE = ("cancelled", "killed")
+"""The messages of the failure with which an invocation ends when it is cancelled or killed."""
 _NO_JOURNAL = 2**32 - 1
 """A journal index beyond the end, with which GetInvocation returns only the invocation's row."""
 
@@ -153,13 +159,34 @@ class Tasks:
 
     async def answer(self, question: Question, response: mcp.ElicitResult) -> None:
         """Deliver a client's response to an open question. Raises InvalidInput, and leaves the question open."""
-        if response.action != "accept":
-            await self.reject(
-                question, "the user declined" if response.action == "decline" else "the user dismissed it"
-            )
-            return
-        value = self.node.encode(Form(question).answer(response.content))
-        await self.node.resolve_awakeable(ingress.ResolveAwakeableRequest(awakeable_id=question.id, value=value))
+        if response.action == "accept":
+            await self.resolve(question, Form(question).answer(response.content))
+        else:
+            await self.reject(question, DECLINED if response.action == "decline" else "the user dismissed it")
+
+    async def settle(self, task: Task, responses: Mapping[str, mcp.ElicitResult | str]) -> None:
+        """Close those of these questions that are open, each with a response or the reason why there is none.
+
+        An invalid response closes its question too, because nothing can tell the client to retry. Raises UnknownTask.
+        """
+
+        async def deliver() -> None:
+            for question in await self.questions.open_questions(await self.invocation(task)):
+                response = responses.get(question.id)
+                try:
+                    if isinstance(response, mcp.ElicitResult):
+                        await self.answer(question, response)
+                except InvalidInput as error:
+                    response = f"the answer is invalid: {error}"
+                if isinstance(response, str):
+                    await self.reject(question, response)
+
+        if responses:
+            await while_unavailable(deliver, OUTAGE_SECONDS_MAX)
+
+    async def resolve(self, question: Question, answer: bytes) -> None:
+        request = ingress.ResolveAwakeableRequest(awakeable_id=question.id, value=self.node.encode(answer))
+        await self.node.resolve_awakeable(request)
 
     async def reject(self, question: Question, reason: str) -> None:
         await self.node.reject_awakeable(ingress.RejectAwakeableRequest(awakeable_id=question.id, message=reason))
@@ -193,6 +220,10 @@ _STATUS_MESSAGES = {
     admin.SUSPENDED: "waiting for a timer, a call or a signal",
     admin.PAUSED: "paused until an operator resumes it",
 }
+
+
+def was_cancelled(invocation: admin.Invocation) -> bool:
+    return invocation.failure.code == CONFLICT and invocation.failure.message in _ENDED_FROM_OUTSIDE
 
 
 def status_message(invocation: admin.Invocation) -> str:

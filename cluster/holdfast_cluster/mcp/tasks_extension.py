@@ -12,17 +12,15 @@ from mcp.server.extension import Extension, MethodBinding
 from mcp_types.jsonrpc import MISSING_REQUIRED_CLIENT_CAPABILITY
 from mcp_types.version import MODERN_PROTOCOL_VERSIONS
 
+from holdfast_cluster.mcp.clients import TASKS_EXTENSION, Client, Limits
 from holdfast_cluster.mcp.forms import Form
 from holdfast_cluster.mcp.requests import Context, Identify, protocol_errors
 from holdfast_cluster.mcp.schemas import InvalidInput
-from holdfast_cluster.mcp.tasks import CONFLICT, Task, Tasks, status_message
+from holdfast_cluster.mcp.tasks import Task, Tasks, status_message, was_cancelled
 from holdfast_proto import admin_pb2 as admin
 
-IDENTIFIER = "io.modelcontextprotocol/tasks"
 POLL_INTERVAL_MS_MIN, POLL_INTERVAL_MS_MAX = 250, 5_000
 """The range of the suggested interval, which is a tenth of the task's age."""
-_ENDED_FROM_OUTSIDE = ("cancelled", "killed")
-"""The messages of the failure with which an invocation ends when it is cancelled or killed."""
 
 Json = dict[str, Any]
 
@@ -35,20 +33,13 @@ class UpdateParams(TaskParams):
     input_responses: dict[str, Json]
 
 
-def supports_tasks(context: Context) -> bool:
-    declared = context.session.client_capabilities
-    extensions = declared.extensions if declared is not None else None
-    return context.protocol_version in MODERN_PROTOCOL_VERSIONS and IDENTIFIER in (extensions or {})
-
-
 def created(task: Task) -> Json:
     """Return the result of a tool call that has just started a task. It needs no request, which might fail."""
-    now_ms = _now_ms()
-    return _task(task, "working", now_ms, now_ms) | {"resultType": "task"}
+    return task_fields(task, "working", now_ms(), now_ms()) | {"resultType": "task"}
 
 
 class TasksExtension(Extension):
-    identifier = IDENTIFIER
+    identifier = TASKS_EXTENSION
 
     def __init__(self, tasks: Tasks, identify: Identify) -> None:
         self._tasks = tasks
@@ -67,9 +58,11 @@ class TasksExtension(Extension):
         """Bind a method so that it runs only for the task's owner."""
 
         async def handle(context: Context, params: TaskParams) -> Any:
-            if not supports_tasks(context):
-                required: Json = {"requiredCapabilities": {"extensions": {IDENTIFIER: {}}}}
-                raise MCPError(MISSING_REQUIRED_CLIENT_CAPABILITY, f"{name} needs the extension {IDENTIFIER}", required)
+            if not Client(context, Limits()).supports_tasks_extension:
+                required: Json = {"requiredCapabilities": {"extensions": {TASKS_EXTENSION: {}}}}
+                raise MCPError(
+                    MISSING_REQUIRED_CLIENT_CAPABILITY, f"{name} needs the extension {TASKS_EXTENSION}", required
+                )
             with protocol_errors():
                 task, invocation = await self._tasks.find(self._identify(context), params.task_id)
                 return await run(task, invocation, params)
@@ -81,17 +74,15 @@ class TasksExtension(Extension):
         times = invocation.created_at_ms, invocation.modified_at_ms
         if invocation.status == admin.COMPLETED:
             result = await self._tasks.result(task)
-            # The time to live counts from the creation, and the retention from the end.
-            ttl = {"ttlMs": invocation.completed_at_ms - invocation.created_at_ms + task.record.retention_ms}
-            failure = invocation.failure
-            if failure.code == CONFLICT and failure.message in _ENDED_FROM_OUTSIDE:
-                return _task(task, "cancelled", *times) | ttl | {"statusMessage": failure.message}
-            return _task(task, "completed", *times) | ttl | {"result": _dump(result)}
+            ttl = {"ttlMs": time_to_live_ms(task, invocation)}
+            if was_cancelled(invocation):
+                return task_fields(task, "cancelled", *times) | ttl | {"statusMessage": invocation.failure.message}
+            return task_fields(task, "completed", *times) | ttl | {"result": _dump(result)}
         questions = await self._tasks.questions.open_questions(invocation)
         if not questions:
-            return _task(task, "working", *times) | {"statusMessage": status_message(invocation)}
+            return task_fields(task, "working", *times) | {"statusMessage": status_message(invocation)}
         requests = {each.id: _dump(mcp.ElicitRequest(params=Form(each).params)) for each in questions}
-        return _task(task, "input_required", *times) | {"inputRequests": requests}
+        return task_fields(task, "input_required", *times) | {"inputRequests": requests}
 
     async def _update(self, task: Task, invocation: admin.Invocation, params: UpdateParams) -> Json:
         """Deliver the responses to open questions. The extension specifies that all others are ignored."""
@@ -112,7 +103,7 @@ class TasksExtension(Extension):
         return {}
 
 
-def _task(task: Task, status: str, created_ms: int, updated_ms: int) -> Json:
+def task_fields(task: Task, status: str, created_ms: int, updated_ms: int) -> Json:
     """Return the fields that every task has. An unfinished invocation never expires, so it has no time to live."""
     return {
         "taskId": task.id,
@@ -120,8 +111,13 @@ def _task(task: Task, status: str, created_ms: int, updated_ms: int) -> Json:
         "createdAt": _timestamp(created_ms),
         "lastUpdatedAt": _timestamp(updated_ms),
         "ttlMs": None,
-        "pollIntervalMs": min(max((_now_ms() - created_ms) // 10, POLL_INTERVAL_MS_MIN), POLL_INTERVAL_MS_MAX),
+        "pollIntervalMs": min(max((now_ms() - created_ms) // 10, POLL_INTERVAL_MS_MIN), POLL_INTERVAL_MS_MAX),
     }
+
+
+def time_to_live_ms(task: Task, ended: admin.Invocation) -> int:
+    """The time to live counts from the creation, and the retention from the end."""
+    return ended.completed_at_ms - ended.created_at_ms + task.record.retention_ms
 
 
 def _elicit_result(response: Json) -> mcp.ElicitResult:
@@ -139,5 +135,5 @@ def _timestamp(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _now_ms() -> int:
+def now_ms() -> int:
     return int(datetime.now(UTC).timestamp() * 1000)

@@ -35,6 +35,7 @@ from holdfast_partition_processor.model.command import (
     Service,
     VersionUse,
 )
+from holdfast_proto.mcp_tools import PARAMETER_METADATA
 from holdfast_proto.workers import FULL_SHARE, address_of_version, comparable_schema, version_at
 
 DIFFERENCES_SHOWN_MAX = 5
@@ -207,7 +208,9 @@ def _differences(known: Deployment, manifest: Manifest) -> Iterator[str]:
 
 def _comparable(handler: Handler) -> Handler:
     rules = [replace(rule, json_schema=comparable_schema(rule.json_schema)) for rule in (handler.input, handler.output)]
-    return replace(handler, documentation="", input=rules[0], output=rules[1])
+    # Only newer SDKs report the parameter's name, so a version may have workers with and without it.
+    metadata = tuple(pair for pair in handler.metadata if pair[0] != PARAMETER_METADATA)
+    return replace(handler, documentation="", metadata=metadata, input=rules[0], output=rules[1])
 
 
 def _comparable_schedule(spec: ScheduleSpec) -> ScheduleSpec:

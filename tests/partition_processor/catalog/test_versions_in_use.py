@@ -12,12 +12,13 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.catalog.registration import number_revisions_of_return
-from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_version
+from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _service_differences, plan_version
 from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.release import required_format
 from holdfast_proto.framing import PROTOCOL_VERSION
+from holdfast_proto.mcp_tools import PARAMETER_METADATA
 
 EXCLUSIVE, ROLLBACK = c.HandlerType.EXCLUSIVE, c.OperatorChoice.ROLLBACK
 
@@ -222,3 +223,12 @@ def test_a_ramp_ends_a_minute_after_the_old_version_is_gone_unless_an_operator_h
     assert fleet.rows["2"].use.share == 10
     fleet.run(10, "2")
     assert fleet.rows["2"].use.share == share
+
+
+def test_a_version_admits_workers_whose_sdk_also_reports_the_name_of_a_tools_parameter():
+    def differences(*metadata):
+        offered = replace(service(), handlers=(replace(service().handlers[0], metadata=metadata),))
+        return list(_service_differences(service(), offered))
+
+    assert not differences((PARAMETER_METADATA, "order"))
+    assert differences(("team", "shop"))

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, Literal
@@ -11,17 +12,18 @@ import pytest
 from click.testing import CliRunner
 from mcp_types import methods
 
-from holdfast import Context, Service
+from holdfast import Context, DefinitionError, Service, VirtualObject
 from holdfast._handler.questions import Question
 from holdfast.discovery import manifest
 from holdfast.serde import schema_text, serde_for
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.mcp import schemas
 from holdfast_cluster.mcp.blocking_call import parse_request_state
+from holdfast_cluster.mcp.catalog import page_of
 from holdfast_cluster.mcp.forms import Form
 from holdfast_cluster.mcp.schemas import InvalidInput
 from holdfast_cluster.mcp.tasks import UnknownTask
-from holdfast_cluster.mcp.tools import Output, Tool
+from holdfast_cluster.mcp.tools import Output, Tool, offered_name, service_of
 from holdfast_proto import endpoint_pb2 as ep
 
 
@@ -44,9 +46,9 @@ class Survey(pydantic.BaseModel):
     tree: Tree | None = None
 
 
-def tool_of(function):
-    service = Service("s")
-    service.handler(function)
+def tool_of(function, service=None, **options):
+    service = service or Service("s")
+    service.handler(**options)(function)
     (declared,) = manifest([service]).services
     return Tool(declared, declared.handlers[0], ep.Options(idempotency_retention_ms=1))
 
@@ -100,6 +102,62 @@ def test_structured_content_fits_the_output_schema(function, value):
     result = tool.output.result(json.dumps(value).encode(), "inv_1").model_dump(by_alias=True, exclude_none=True)
     assert fits(result["structuredContent"], tool.description.output_schema)
     assert not fits({"result": 1}, tool.description.output_schema)
+
+
+def test_a_single_parameter_keeps_its_name_and_input_is_accepted_too():
+    async def keyed(ctx, key: str): ...
+
+    tool = tool_of(of_mapping, mcp=True)
+    assert tool.description.input_schema["required"] == ["counts"]
+    assert tool.request({"counts": {"a": 1}}).body == tool.request({"input": {"a": 1}}).body == b'{"a":1}'
+    with pytest.raises(InvalidInput):
+        tool.request({"counts": {}, "input": {}})
+    assert tool_of(keyed, VirtualObject("o"), mcp=True).description.input_schema["required"] == ["key", "input"]
+
+
+def test_a_handlers_option_replaces_the_hints_of_its_service():
+    def hints(**options):
+        annotations = tool_of(of_tree, Service("s", mcp={"read_only": True}), **options).description.annotations
+        return annotations and annotations.model_dump(by_alias=True, exclude_none=True)
+
+    assert hints() == {"readOnlyHint": True}
+    assert hints(mcp=True) is hints(mcp={}) is None
+    assert hints(mcp={"destructive": False}) == {"destructiveHint": False}
+    for wrong in ("read_only", 1, {"readonly": True}, {"read_only": "yes"}):
+        with pytest.raises(DefinitionError, match="read_only, destructive"):
+            hints(mcp=wrong)
+
+
+def test_names_are_accepted_by_desktop_clients_and_stay_distinct():
+    generator, names = random.Random(37), {}
+    for _ in range(2_000):
+        service = "s" + "".join(generator.choices("a._-", k=generator.choice([1, 2, 30, 200])))
+        handler = "h" + "".join(generator.choices("a_1", k=generator.choice([0, 1, 32, 200])))
+        name, full_name = offered_name(service, handler), f"{service}-{handler}"
+        assert re.fullmatch("[a-zA-Z0-9_-]{1,64}", name)
+        assert (name == full_name) == (len(full_name) <= 64 and "." not in service)
+        assert service_of(name) == (service if name == full_name else None)
+        assert names.setdefault(name, full_name) == full_name
+    assert offered_name("shop.orders", "get") == "shop_orders-get-2105132954"
+
+
+def test_a_long_list_has_pages():
+    template = tool_of(of_tree).description
+    tools = [template.model_copy(update={"name": f"s-h{n:02}", "description": "x" * 100_000}) for n in range(20)]
+    pages = [page_of(tools, None)]
+    while pages[-1].next_cursor is not None:
+        pages.append(page_of(tools, pages[-1].next_cursor))
+    assert len(pages) == 3
+    assert [tool for page in pages for tool in page.tools] == tools
+    with pytest.raises(InvalidInput):
+        page_of(tools, "17")
+
+
+def test_a_portable_schema_keeps_the_shape():
+    schema = tool_of(of_model).describe(is_portable=True).output_schema
+    assert schema["properties"]["age"] == {"type": "integer", "title": "Age", "description": "In years."}
+    assert fits({"age": 3, "tree": TREE}, schema)
+    assert not fits({"age": 3, "tree": {"name": "a", "children": [{"name": 1}]}}, schema)
 
 
 def test_outputs_that_are_not_json():
@@ -190,6 +248,9 @@ def test_any_request_state_is_parsed_or_refused():
         ("--http 99999", "ports go from"),
         ("--codec no_such_module:codec", "no_such_module"),
         ("--codec json:dumps", "must name the instance"),
+        ("--wait 0s", "above zero"),
+        ("--max-result 5", "--max-result"),
+        ("--max-result 1KB", "at least"),
         ("--token-file absent.token", "absent.token"),
     ],
 )

@@ -16,18 +16,23 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import connection_options, credential_environment
 from holdfast_proto.installation import install_hint
+from holdfast_proto.quantity import parse_size
 from holdfast_proto.text import Unreadable, file_path, host_port
 
 if TYPE_CHECKING:
     from holdfast.codec import Codec
+    from holdfast_cluster.mcp.clients import Limits
     from holdfast_cluster.mcp.node_client import NodeClient
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_HOST, DEFAULT_PORT = "127.0.0.1", 8090
+RESULT_BYTES_MIN = 10_000
+"""A smaller limit would leave no room for the parts of a large result."""
 _WILDCARDS = ("0.0.0.0", "[::]")
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]")
 _ORIGIN = re.compile(rf"[a-z][a-z0-9+.-]*://({_HOST.pattern})(:[0-9]+)?")
@@ -49,6 +54,13 @@ _ORIGIN = re.compile(rf"[a-z][a-z0-9+.-]*://({_HOST.pattern})(:[0-9]+)?")
 @click.option("--insecure", is_flag=True, help="Serve HTTP without the tokens or TLS that would be required.")
 @click.option("--codec", metavar="MODULE:NAME", help="The app's codec, to encode inputs, answers and results.")
 @click.option(
+    "--wait",
+    "wait_s",
+    type=DurationType(),
+    help="Answer a longer call with a handle. Default: 45s, and no limit for the Python client.",
+)
+@click.option("--max-result", metavar="SIZE", help="Offer a larger result in parts. Default: what the client takes.")
+@click.option(
     "--log-level",
     type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
     default="info",
@@ -56,7 +68,10 @@ _ORIGIN = re.compile(rf"[a-z][a-z0-9+.-]*://({_HOST.pattern})(:[0-9]+)?")
     help="Minimum level to log.",
 )
 @connection_options
-def mcp(http: str | None, codec: str | None, log_level: str, address: str, **http_options: Any) -> None:
+def mcp(
+    http: str | None, codec: str | None, wait_s: float | None, max_result: str | None, log_level: str, address: str,
+    **http_options: Any,
+) -> None:  # fmt: skip
     """Serve the handlers that have mcp=True as tools of the Model Context Protocol.
 
     A call is a durable task, which survives the loss of this process, the app and a node. If the cluster requires
@@ -76,20 +91,35 @@ def mcp(http: str | None, codec: str | None, log_level: str, address: str, **htt
     from holdfast_cluster.mcp.node_client import NodeClient
     from holdfast_cluster.mcp.stdio import serve_stdio
 
+    limits = _limits(wait_s, max_result)
     environment = credential_environment()
     _set_up_logging(log_level.lower())
     try:
         credentials = Credentials.from_environment(environment)
         node = NodeClient(address, credentials, None if codec is None else _load_codec(codec))
         if http is None:
-            serving = serve_stdio(node, credentials.token)
+            serving = serve_stdio(node, credentials.token, limits)
         else:
-            serving = _prepare_http(node, http, has_token=credentials.token is not None, **http_options)
+            serving = _prepare_http(node, http, limits, has_token=credentials.token is not None, **http_options)
     except (Unreadable, ValueError) as error:
         raise CommandFailed(str(error), USAGE) from None
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}" if error.filename else str(error), USAGE) from None
     asyncio.run(serving)
+
+
+def _limits(wait_s: float | None, max_result: str | None) -> Limits:
+    from holdfast_cluster.mcp.clients import Limits
+
+    if wait_s is not None and wait_s <= 0:
+        raise CommandFailed("--wait must be above zero", USAGE)
+    try:
+        result_bytes = None if max_result is None else parse_size(max_result)
+    except ValueError as error:
+        raise CommandFailed(f"--max-result: {error}", USAGE) from None
+    if result_bytes is not None and result_bytes < RESULT_BYTES_MIN:
+        raise CommandFailed(f"--max-result must be at least {RESULT_BYTES_MIN} bytes", USAGE)
+    return Limits(wait_s, result_bytes)
 
 
 def _set_up_logging(level: str) -> None:
@@ -114,8 +144,8 @@ def _load_codec(name: str) -> Codec:
 
 
 def _prepare_http(
-    node: NodeClient, address: str, *, has_token: bool, tokens: str | None, certificate: str | None, key: str | None,
-    allow_host: tuple[str, ...], allow_origin: tuple[str, ...], insecure: bool,
+    node: NodeClient, address: str, limits: Limits, *, has_token: bool, tokens: str | None, certificate: str | None,
+    key: str | None, allow_host: tuple[str, ...], allow_origin: tuple[str, ...], insecure: bool,
 ) -> Coroutine[Any, Any, None]:  # fmt: skip
     """Check the options, bind the port, and return the coroutine that serves it. Raises CommandFailed, OSError."""
     from holdfast_cluster.config.rules import is_loopback
@@ -152,7 +182,7 @@ def _prepare_http(
         listener = socket.create_server((host.strip("[]"), int(port)), family=family)
     except OSError as error:
         raise CommandFailed(f"can't listen on {host}:{port}: {error.strerror}", FAILED) from None
-    return serve_http(node, listener, options)
+    return serve_http(node, listener, options, limits)
 
 
 def _check_names(host: str, allow_host: tuple[str, ...], allow_origin: tuple[str, ...]) -> None:

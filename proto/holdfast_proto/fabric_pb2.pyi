@@ -37,6 +37,7 @@ class Hello(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    FRAGMENTS_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """1; the connection is refused unless both versions are equal"""
     cluster: _builtins.str
@@ -55,6 +56,8 @@ class Hello(_message.Message):
     """the newest format of the partitions' entries that the sender can read; 0 means 1"""
     generation: _builtins.int
     """when the sender's cluster was last restored from a backup, in ms; 0 if it never was"""
+    fragments: _builtins.bool
+    """the sender can receive Fragments"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -73,10 +76,11 @@ class Hello(_message.Message):
         format: _builtins.int = ...,
         replaces: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int = ...,
+        fragments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -93,6 +97,8 @@ class Batch(_message.Message):
     REFUSAL_FIELD_NUMBER: _builtins.int
     SEALED_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    FRAGMENTED_FIELD_NUMBER: _builtins.int
     refusal: _builtins.str
     """over plain TCP, the reason for closing the connection; gRPC uses the status instead"""
     sealed: _builtins.bytes
@@ -103,6 +109,16 @@ class Batch(_message.Message):
     def hello(self) -> Global___Hello: ...
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMessage]: ...
+    @_builtins.property
+    def fragment(self) -> Global___Fragment:
+        """only in a Batch without messages"""
+
+    @_builtins.property
+    def fragmented(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of the first message's payloads that are left empty, because they were sent as Fragments since the
+        last Batch with this field.
+        """
+
     def __init__(
         self,
         *,
@@ -111,14 +127,41 @@ class Batch(_message.Message):
         refusal: _builtins.str = ...,
         sealed: _builtins.bytes = ...,
         checksum: _builtins.int = ...,
+        fragment: Global___Fragment | None = ...,
+        fragmented: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "hello", b"hello", "messages", b"messages", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "fragment", b"fragment", "fragmented", b"fragmented", "hello", b"hello", "messages", b"messages", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Batch: _TypeAlias = Batch  # noqa: Y015
+
+@_typing.final
+class Fragment(_message.Message):
+    """A part of a large payload of an Append or a LinkMessage. Other Batches may come between the parts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTENT_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
+    size: _builtins.int
+    """of the whole payload; set only in its first Fragment"""
+    def __init__(
+        self,
+        *,
+        content: _builtins.bytes = ...,
+        size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Fragment: _TypeAlias = Fragment  # noqa: Y015
 
 @_typing.final
 class GroupMessage(_message.Message):

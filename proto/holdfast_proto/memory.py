@@ -1,7 +1,8 @@
 """Tunes glibc's allocator to reuse freed memory for the next large payload, but to retain it only for a few seconds.
 
 glibc returns free memory at the end of the heap to the kernel, which hands it out again page by page, zero-filled. For
-a payload of a megabyte, that costs more than all other processing.
+a payload of a megabyte, that costs more than all other processing. The same goes for large allocations, which it maps
+separately: a copy of 30 MB takes six times as long into fresh pages as into reused ones, and blocks the event loop.
 
 Free memory in the middle of the heap, on the other hand, glibc never returns unless it is asked to. After a burst of
 large payloads a process would stay at its peak size.
@@ -16,16 +17,16 @@ import time
 from typing import Any
 
 RETAINED_BYTES_MAX = 16 * 1024 * 1024
-"""Maximum amount of free memory that is retained at the end of the heap."""
-MAPPED_BYTES_MIN = 8 * 1024 * 1024
-"""Larger allocations are mapped separately, and returned to the kernel as soon as they are freed."""
+"""The free memory that a release leaves at the end of the heap."""
+REUSED_BYTES_MAX = 256 * 1024 * 1024
+"""Most free memory at the end of the heap between two releases. It holds several copies of the largest value."""
 RELEASE_INTERVAL_SECONDS = 3.0
 BUSY_RELEASE_INTERVAL_SECONDS = 60.0
 """A busy process would need the released pages again at once, and pay a page fault for each."""
 BUSY_CPU_SHARE = 0.25
 RELEASE_TIME_SHARE_MAX = 0.005
 """Releasing blocks the event loop. Where the heap is so large that it takes long, it is done less often."""
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # of <malloc.h>
+_TRIM_THRESHOLD, _MMAP_MAX = -1, -4  # of <malloc.h>
 
 
 def keep_freed_memory() -> None:
@@ -34,8 +35,8 @@ def keep_freed_memory() -> None:
     """
     mallopt = _allocator_function("mallopt")
     if mallopt is not None:
-        mallopt(_TRIM_THRESHOLD, RETAINED_BYTES_MAX)
-        mallopt(_MMAP_THRESHOLD, MAPPED_BYTES_MIN)
+        mallopt(_TRIM_THRESHOLD, REUSED_BYTES_MAX)
+        mallopt(_MMAP_MAX, 0)
 
 
 def release_freed_memory_periodically(loop: asyncio.AbstractEventLoop) -> None:

@@ -12,10 +12,10 @@ from holdfast_proto.memory import keep_freed_memory
 keep_freed_memory()
 faults = lambda: resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 def work():
-    pieces = [b"x" * 2_000_000 for _ in range(4)]
+    pieces = [b"x" * size for size in (2_000_000, 2_000_000, 2_000_000, 34_000_000)]
 work()
 before = faults()
-for _ in range(50):
+for _ in range(10):
     work()
 print(faults() - before)
 """
@@ -23,7 +23,7 @@ print(faults() - before)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc's allocator")
 def test_memory_for_large_payloads_is_used_again():
-    """Without the tuning, each round would cause about 2,000 page faults."""
+    """Without the tuning, each round would cause about 10,000 page faults."""
     faults = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, env={})
     assert int(faults.stdout) < 5_000
 

@@ -40,6 +40,8 @@ class Hello(msgspec.Struct, frozen=True):
     """The clusters that the sender's cluster was recovered from. Their members must stop."""
     generation: int = 0
     """When the sender's cluster was last restored from a backup, in ms; 0 if it never was. See `succession`."""
+    fragments: bool = False
+    """Whether the sender can receive large payloads in `fragments`; earlier releases can't."""
 
 
 class HelloRefused(LogError):

@@ -1,9 +1,9 @@
 """The interface between a node and the transport that carries its messages.
 
 A transport guarantees only that a message arrives intact and comes from the named node of this cluster. Messages may be
-lost, and reordered across a reconnection; the groups recover from that. Messages sent in one loop iteration travel
-together. A transport never blocks and its queues are bounded: when a peer falls behind, entries are dropped first
-(`on_dropped`).
+lost, and reordered across a reconnection; the groups recover from that. Heartbeats, and the messages of other groups,
+may pass a large message. Otherwise those sent in one loop iteration travel together. A transport never blocks and its
+queues are bounded: when a peer falls behind, entries are dropped first (`on_dropped`).
 
 A `Parcel` is a message with the number of its Raft group. *Links* are separate connections for the layers above the
 log. In the handshake (`Hello`), ``incarnation`` identifies a node's write-ahead log, and ``boot`` its process starts.
@@ -25,6 +25,11 @@ MIB = 1024 * 1024
 class TransportOptions(msgspec.Struct, frozen=True):
     queue_bytes_max: int = 64 * MIB
     """Bytes queued for one peer, above which messages with entries are dropped. The largest entry fits."""
+
+    fragmented_bytes_max: int = 256 * MIB
+    """The same for the messages that are sent in `fragments`. Several of the largest entries fit, because dropping one
+    would only get it sent again.
+    """
 
     queue_messages_max: int = 65_536
     """Messages of any size queued for one peer."""
@@ -69,6 +74,10 @@ class Transport(Protocol):
     @property
     def damaged(self) -> int:
         """Number of connections that were closed because a message was damaged in transit."""
+
+    @property
+    def patience_seconds(self) -> float:
+        """How much longer than usual a connected peer may be silent now; see `patience`."""
 
     def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
         """Start reporting to ``events`` and dialling the peers that were passed to `connect`."""

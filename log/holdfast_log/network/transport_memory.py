@@ -164,6 +164,7 @@ class MemoryTransport:
     """Implements `Transport`."""
 
     damaged = 0
+    patience_seconds = 0.0
 
     def __init__(self, network: MemoryNetwork, cluster: str, node: str) -> None:
         self.node = node

@@ -69,10 +69,10 @@ class ElectionTimer:
             self._retries += 1
             self.expire_soon(self._ticks_min // 2 + 1)
 
-    def tick(self) -> bool:
-        """Advance by one tick, and return whether it is time to campaign."""
+    def tick(self, patience_ticks: int) -> bool:
+        """Advance by one tick, and return whether it is time to campaign. Only a known leader gets extra time."""
         self._elapsed += 1
-        return self._elapsed >= self._timeout
+        return self._elapsed >= self._timeout + (patience_ticks if self.contact else 0)
 
 
 class Ballot:

@@ -132,6 +132,7 @@ class ProcessTransport:
     """Implements `Transport`. ``on_sent`` is called with each message before it is sent."""
 
     damaged = 0
+    patience_seconds = 0.0
 
     def __init__(self, inner: MemoryTransport, process: Process, on_sent: Callable[[Parcel], None]) -> None:
         self._inner = inner

@@ -215,11 +215,26 @@ async def test_the_refusal_is_logged_once_with_its_reason(real_net: Net, caplog:
 
 async def test_a_large_entry_is_delivered(real_net: Net) -> None:
     a, at_a = await real_net.node("a", options=TransportOptions())
-    _, at_b = await real_net.node("b", options=TransportOptions())
+    b, at_b = await real_net.node("b", options=TransportOptions())
     await until(connected((at_a, 1), (at_b, 1)))
     a.send("b", [entries("a", "b", 40 * 1024 * 1024), beat("a", "b", 1)])
     await until(lambda: len(at_b.parcels) == 2)
-    assert message_size(at_b.parcels[0]) == 40 * 1024 * 1024
+    assert at_b.parcels[0] == beat("a", "b", 1), "the heartbeat does not wait for the entry"
+    assert message_size(at_b.parcels[1]) == 40 * 1024 * 1024
+    assert a.patience_seconds > 0
+    assert b.patience_seconds > 0
+
+
+async def test_a_node_of_an_earlier_release_gets_a_large_entry_whole(real_net: Net) -> None:
+    b, at_b = await real_net.node("b")
+    b._hello = replace(b._hello, fragments=False)  # type: ignore[attr-defined]
+    a, at_a = await real_net.node("a")
+    await until(connected((at_a, 1), (at_b, 1)))
+    sent = [entries("a", "b", 2 << 20), beat("a", "b", 1)]
+    a.send("b", sent)
+    await until(lambda: len(at_b.parcels) == 2)
+    assert at_b.parcels == sent
+    assert b.patience_seconds == 0
 
 
 def message_size(parcel: Parcel) -> int:

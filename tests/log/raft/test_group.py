@@ -451,3 +451,36 @@ def test_a_quiescent_group_elects_a_leader_after_an_unnoticed_leader_restart() -
         if any(host.raft.is_leader for host in world.hosts.values()):
             return
     raise AssertionError("the group stays without a leader")
+
+
+# ---------------------------------------------------------------- large entries
+
+
+def test_patience_delays_an_election_and_a_step_down_by_as_many_ticks_and_no_more() -> None:
+    world = World("a", "b", "c")
+    world.elect("a")
+    timeout, patience = RaftOptions().election_ticks_min, 60
+    for ticks, is_calm in ((patience + timeout - 1, True), (patience + timeout + 1, False)):
+        for _ in range(ticks):
+            world["a"].tick(patience)
+            world["b"].tick(patience)
+        assert world["a"].is_leader is is_calm
+        assert (world["b"].leader == "a") is is_calm
+
+
+def test_a_leader_whose_connection_breaks_gets_no_patience() -> None:
+    world = World("a", "b", "c")
+    world.elect("a")
+    world["b"].peer_disconnected("a")
+    for _ in range(RaftOptions().disconnect_ticks_max):
+        world["b"].tick(60)
+    assert any(isinstance(message, PreVote) for message in world["b"].ready(0).messages)
+
+
+def test_a_large_entry_is_not_repeated_with_every_probe() -> None:
+    world = World("a", "b", "c")
+    leader = world.elect("a")
+    leader.report_unreachable("b")
+    leader.propose(bytes(2 << 20))
+    appends = [each for each in leader.ready(0).messages if isinstance(each, Append)]
+    assert {each.to: len(each.entries) for each in appends} == {"b": 0, "c": 1}

@@ -240,7 +240,7 @@ def test_in_a_joint_configuration_both_majorities_must_answer() -> None:
 
 def ticks_until_due(timer: ElectionTimer) -> int:
     ticks = 1
-    while not timer.tick():
+    while not timer.tick(0):
         ticks += 1
     return ticks
 

@@ -1,4 +1,4 @@
-"""Chooses the partition of calls that may run in any: those without a key, an idempotency key or a limit.
+"""Chooses the partition of calls that may run in any: those without a key, an idempotency key or a tight limit.
 
 A burst of consecutive calls goes to the same partition, so that they share log entries, table writes and messages to
 the app. Bursts are assigned round-robin, which spreads the load evenly. With a random partition for each call, every

@@ -29,6 +29,8 @@ PLACEHOLDER = "{}"
 """Stands for each field of a template in `LimitRules.declared`."""
 PAUSE_MS_MAX = 600_000
 """Longest time for which one failure of a step holds back its limit, so that a wrong header can't stop all work."""
+TIGHT_AT_ONCE, TIGHT_PER_SECOND = 32, 100
+"""A limit below either of these is tight. They decide the ids of callees, so changing them needs a new format."""
 ALL_STEPS = 0
 """In place of a step's completion id: every step of the invocation."""
 
@@ -54,6 +56,13 @@ class Limit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_none(self) -> bool:
         """Whether the limit restricts neither concurrency nor rate."""
         return self.at_once is None and not self.has_rate
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether it allows so little that its calls need no second partition, but would miss a permit in transit."""
+        if self.at_once is not None and self.at_once < TIGHT_AT_ONCE:
+            return True
+        return self.has_rate and self.rate * 1_000 < TIGHT_PER_SECOND * self.period_ms
 
     def overridden_by(self, rule: Limit) -> Limit:
         """Return this limit with the parts that an operator's rule sets. A rule that sets nothing lifts the limit."""

@@ -71,14 +71,17 @@ def limit_id(name: str) -> bytes:
     return _hash(8, b"limit", name.partition("/")[0]) + _hash(16, b"limit", name)
 
 
-def colocate_with_limit(fresh: bytes, flow: Flow | None) -> bytes:
-    """Return ``fresh`` with the partition key of the call's widest concurrency or rate limit.
+def colocate_with_limit(fresh: bytes, flow: Flow | None, *, only_tight: bool = True) -> bytes:
+    """Return ``fresh`` with the partition key of the call's widest tight limit, or unchanged if it has none.
 
-    The call then acquires that limit's permit without a message to another partition.
+    The call then acquires that limit's permit without a message to another partition. Under other limits, calls are
+    spread like any others. ``only_tight`` is False for calls that are made in a format before SPREAD_CALLS_FORMAT.
     """
-    if flow is None or not flow.uses:
-        return fresh
-    return limit_id(flow.uses[-1].name)[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
+    if flow is not None:
+        for use in reversed(flow.uses):
+            if use.limit.is_tight or not only_tight:
+                return limit_id(use.name)[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]
+    return fresh
 
 
 def workflow_id(name: str, key: str) -> bytes:

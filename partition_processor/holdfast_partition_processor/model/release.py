@@ -82,6 +82,8 @@ PROMISE_TERMS_FORMAT = 4
 """From this format on, a promise is not kept for ever for a workflow key that has no run."""
 VERSION_USE_FORMAT = 4
 """Introduced `VersionUse`. Before it, the newest version of workers is in use whether or not it has any."""
+SPREAD_CALLS_FORMAT = 4
+"""From this format on, only a tight limit draws the calls of handlers into its partition."""
 KEPT_CALLS_FORMAT = 4
 """From this format on, a call can be pinned to the version of its caller."""
 RESULT_IN_JOURNAL_FORMAT = 4

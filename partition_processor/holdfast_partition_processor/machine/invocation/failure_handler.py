@@ -43,7 +43,8 @@ def callee_id(row: Invocation, handler: FailureHandler) -> bytes:
         fresh = callee_fresh_id(row.id, row.call_seed, task=0, rank=0, target=target)  # The ranks of calls start at 1.
     else:
         fresh = derived_fresh_id(row.id, _COMPLETION_ID, row.incarnation)
-    return invocation_id_of(target, None, colocate_with_limit(fresh, handler.flow))
+    # Only rows of SPREAD_CALLS_FORMAT or later have a call seed.
+    return invocation_id_of(target, None, colocate_with_limit(fresh, handler.flow, only_tight=bool(row.call_seed)))
 
 
 def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failure: Failure) -> None:

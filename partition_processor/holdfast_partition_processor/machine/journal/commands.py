@@ -41,6 +41,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of
+from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
@@ -211,7 +212,8 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     update.append_command(context, frame.type, frame.body)
     number = message.invocation_id_notification_idx
     fresh = references.next_fresh_id(context, update, resolved.target, number, message.task)
-    fresh = colocate_with_limit(fresh, resolved.flow)
+    if resolved.flow is not None:
+        fresh = colocate_with_limit(fresh, resolved.flow, only_tight=context.format >= SPREAD_CALLS_FORMAT)
     callee = invocation_id_of(resolved.target, _idempotency_key(message, resolved), fresh)
     update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
     call(context, update, callee, message, resolved)

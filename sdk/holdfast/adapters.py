@@ -10,11 +10,12 @@ from types import ModuleType
 
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.invocation import current
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import INLINE_EXECUTOR
 from holdfast.context import Context
 from holdfast.errors import Suspended
 
-__all__ = ["current_context", "inline_executor", "skip_frames"]
+__all__ = ["began_on_earlier_sdk", "current_context", "inline_executor", "is_in_step", "skip_frames"]
 
 
 def current_context() -> Context | None:
@@ -32,6 +33,22 @@ def current_context() -> Context | None:
     if context is None:
         raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
     return context
+
+
+def is_in_step() -> bool:
+    """Return whether a step is running this code, which may then run again after a failure or a crash."""
+    invocation, is_handler = current()
+    return invocation is not None and not is_handler
+
+
+def began_on_earlier_sdk() -> bool:
+    """Return whether the journal of the running invocation was begun by an SDK that lacked this function.
+
+    An adapter that has gained steps since then must leave them out for such an invocation. Unlike `Context.patched`,
+    this records nothing.
+    """
+    invocation, _ = current()
+    return invocation is not None and invocation.rules < TASK_RULES
 
 
 def skip_frames(*modules: ModuleType | str) -> None:

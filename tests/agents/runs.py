@@ -87,7 +87,7 @@ async def complete(body, answers=(), on_item=None, **options):
                 await engine.crash()
                 answer = answers(item) if left is None else left.pop(0)
                 await (engine.cancel(handle.id) if answer is CANCEL else engine.resolve_awakeable(item.id, answer))
-        run.steps = step_names(engine, handle.id)
+        run.steps = [name for name in step_names(engine, handle.id) if name != "request approval"]
     assert not left
     assert len(results) > 1
     assert all(result == results[0] for result in results)

@@ -27,9 +27,9 @@ from pydantic import BaseModel
 
 import holdfast
 from holdfast import DefinitionError, TerminalError
-from holdfast.agents import Decision
+from holdfast.agents import Conversation, Decision
 from holdfast.agents.langgraph import durable
-from holdfast.testing import HandlerFailed
+from holdfast.testing import Engine, HandlerFailed
 from tests.agents.runs import CANCEL, complete, started
 
 
@@ -403,6 +403,55 @@ async def test_a_graph_with_a_checkpointer_continues_its_thread(ran):
 
 class Seen(TypedDict):
     seen: int
+
+
+class Cart(MessagesState):
+    items: Annotated[list, operator.add]
+    batches: Annotated[list, DeltaChannel(lambda log, writes: [*log, *(item for each in writes for item in each)])]
+    tags: set
+
+
+async def test_a_conversation_keeps_the_state_of_its_answered_turns_until_it_is_cleared():
+    def add(state: Cart):
+        text = state["messages"][-1].text
+        return {"items": [text], "batches": [1], "tags": {*state.get("tags", ()), text}}
+
+    def answer(state: Cart):
+        if "poison" in state["items"]:
+            raise TerminalError("no")
+        return {"messages": [AIMessage(f"{state['items']} {len(state['batches'])} {len(state['tags'])}")]}
+
+    builder = StateGraph(Cart, input_schema=MessagesState, output_schema=MessagesState).add_sequence([add, answer])
+    chat = Conversation("chat", durable(builder.add_edge(START, "add").compile()).turns(lambda ctx: {}), window=0)
+    async with Engine([chat]) as engine:
+        await engine.call(chat.say["ada"], "tea")
+        with pytest.raises(TerminalError):
+            await engine.call(chat.say["ada"], "poison")
+        assert await engine.call(chat.say["ada"], "rice") == "['tea', 'rice'] 2 2"
+        assert await engine.call(chat.say["bob"], "jam") == "['jam'] 1 1"
+        await engine.call(chat.clear["ada"])
+        assert await engine.call(chat.say["ada"], "egg") == "['egg'] 1 1"
+
+
+async def test_a_conversation_refuses_a_subgraph_with_a_state_of_its_own(ran):
+    inner = chain(logging("a", ran), checkpointer=True)
+    chat = Conversation("chat", durable(chain(("inner", inner), state=MessagesState)))
+    async with Engine([chat]) as engine:
+        with pytest.raises(HandlerFailed, match="checkpointer=True"):
+            await engine.call(chat.say["ada"], "tea")
+    assert not ran
+
+
+async def test_a_node_that_is_handler_code_runs_a_durable_graph_with_its_own_steps(ran):
+    inner = durable(chain(logging("a", ran), logging("b", ran)), model_timeout=60)
+
+    async def delegate(state):
+        return await inner.ainvoke({"log": [interrupt("go?")]})
+
+    with pytest.raises(TerminalError, match="model_timeout would be ignored"):
+        await run(chain(delegate), answers=[True])
+    done = await run(chain(delegate), answers=[True], nodes={"delegate": {"durable": False}})
+    assert (done.result, done.steps, ran) == ({"log": [True, "a", "b"]}, ["a", "b"], {"a": 1, "b": 1})
 
 
 async def test_errors_that_each_replay_would_repeat_are_terminal(ran):

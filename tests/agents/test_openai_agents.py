@@ -383,6 +383,18 @@ async def test_guardrails_are_steps_that_may_run_agents(server):
     assert done.steps == ["on_topic", "model", "no_oslo", "model", "no_secrets"]
 
 
+async def test_a_function_that_turns_results_into_the_output_is_a_step(server):
+    ran = []
+
+    def finish(context, results):
+        ran.append(results[0].output)
+        return agents.ToolsToFinalOutputResult(True, Reason(city="Rome"))
+
+    server.replies["go"] = [calling(("book", "Rome"))]
+    done = await ask(server.agent(tools=[booking([])], tool_use_behavior=finish, output_type=Reason))
+    assert (done.result, done.steps, ran) == (Reason(city="Rome"), ["model", "book", "finish"], ["booked Rome"])
+
+
 async def test_a_parallel_guardrail_stops_the_run(server):
     @agents.input_guardrail
     async def refuse(context, agent, text):

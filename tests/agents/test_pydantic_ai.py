@@ -12,7 +12,7 @@ import pytest
 from fastmcp import FastMCP
 from openai import AsyncOpenAI
 from pydantic import BaseModel
-from pydantic_ai import Agent, DeferredToolResults, ModelRetry, RunContext, Tool, UsageLimits
+from pydantic_ai import Agent, DeferredToolResults, ModelRetry, RunContext, TextOutput, Tool, UsageLimits
 from pydantic_ai.capabilities import HandleDeferredToolCalls, ModelFallback, Toolset
 from pydantic_ai.exceptions import ModelAuthenticationError, ModelHTTPError, ModelRateLimitError, UsageLimitExceeded
 from pydantic_ai.mcp import MCPToolset
@@ -25,6 +25,7 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 
 from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Service, TerminalError
 from holdfast._handler.runners.abandoned_generators import _report_once
+from holdfast.adapters import current_context
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
 from holdfast.agents.pydantic_ai import durable
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
@@ -242,6 +243,24 @@ async def test_two_approvals_are_open_at_once_and_a_refusal_reaches_the_model(pr
     assert booked == ["Rome"]
 
 
+@pytest.mark.parametrize(
+    ("value", "paid"), [({"cents": 5}, [(5, "CHF")]), ({"cent": 5}, []), ({"cents": "few"}, []), (5, []), (False, [])]
+)
+async def test_a_call_runs_with_the_approved_edit_or_not_at_all(provider, value, paid):
+    ran = []
+
+    def pay(cents: int, currency: str = "EUR") -> str:
+        ran.append((cents, currency))
+        return "paid"
+
+    async def approve(request):
+        return Decision(True, value=value)
+
+    model = provider.calling([("pay", {"cents": 500, "currency": "CHF"})])
+    await result_of(asking(durable(Agent(model, tools=[Tool(pay, requires_approval=True)]), approve=approve)))
+    assert ran == paid
+
+
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_the_token_of_the_agents_own_approval_handler_is_an_awakeable(provider, is_answered):
     tokens = []
@@ -399,16 +418,14 @@ async def test_changes_to_deps_survive_replays_and_a_failed_execution_leaves_non
     assert await result_of(body) == ["Bern", "Oslo", "Rome"]
 
 
-@pytest.mark.parametrize(("value", "message"), [(1, "deps.total, but so did"), (threading.Lock(), "can't be recorded")])
-async def test_a_change_to_deps_that_cannot_be_preserved_is_reported(provider, value, message):
-    both = asyncio.Barrier(2)
+async def test_a_change_to_deps_that_cannot_be_preserved_is_reported(provider):
+    async def add(ctx: RunContext[Basket]) -> None:
+        ctx.deps.items.append(object())
 
-    async def count(ctx: RunContext[Basket]) -> None:
-        ctx.deps.total = value
-        await both.wait()
-
-    agent = durable(Agent(provider.calling([("count", {})] * 2), deps_type=Basket, tools=[count]))
-    with pytest.raises(TerminalError, match=message):
+    agent = durable(Agent(provider.calling([("add", {})]), deps_type=Basket, tools=[add]))
+    with pytest.raises(
+        TerminalError, match=r"add changed deps, but a value of type builtins\.object can't be recorded"
+    ):
         await result_of(lambda ctx: asking(agent, deps=Basket(None))(ctx))
 
 
@@ -458,6 +475,88 @@ async def test_the_usage_of_a_delegate_survives_replays(provider, is_step):
         inner = "consult" if is_step else "model"
         assert step_names(engine, handle.id) == ["model", inner, inner, "model"]
     assert len(provider.requests) == 4
+
+
+# ---------------------------------------------------------------- output functions and validators
+
+
+@pytest.mark.parametrize("kind", ["tool", "text"])
+async def test_an_output_function_and_a_validator_run_once_and_may_ask_for_a_retry(provider, kind):
+    ran = []
+
+    def order(ctx: RunContext[Basket], city: str) -> Trip:
+        ran.append(city)
+        ctx.deps.items.append(city)
+        if city == "Roma":
+            raise ModelRetry("Say Rome.")
+        return Trip.model_validate({"city": city, "days": "many" if city == "Oslo" else 1})
+
+    cities = iter(["Roma", "Oslo", "Rome"] * 2)
+    provider.script = lambda _: (
+        Reply(next(cities)) if kind == "text" else Reply(calls=[("final_result", {"city": next(cities)})])
+    )
+    agent = Agent(provider.model(), output_type=TextOutput(order) if kind == "text" else order, retries=3)
+
+    @agent.output_validator
+    def check(ctx: RunContext[Basket], trip: Trip) -> Trip:
+        ran.append("check")
+        ctx.deps.total += 1
+        return trip
+
+    async def body(ctx, assistant=durable(agent, tools={"order": {"at_most_once": True}})):  # noqa: B008
+        basket = Basket(None)
+        trip = (await assistant.run("Go.", deps=basket)).output
+        await (asyncio.sleep(0) if ctx is None else ctx.sleep(1))
+        return [trip == Trip(city="Rome", days=1), basket.items, basket.total]
+
+    assert await result_of(body) == [True, ["Roma", "Oslo", "Rome"], 1]
+    assert ran == ["Roma", "Oslo", "Rome", "check"]
+    await body(None)
+    durably, plainly = ([each["content"] for each in provider.requests[n].body["messages"]] for n in (2, 5))
+    assert durably == plainly
+
+
+async def test_a_validator_alone_is_a_step_and_an_output_that_it_returns_need_not_be_recordable(provider):
+    class Local(BaseModel):
+        city: str
+
+    agent, ran = Agent(provider.calling([("final_result", {"city": "Rome"})]), output_type=Local), []
+    agent.output_validator(lambda output: ran.append(output.city) or output)
+
+    async def body(ctx):
+        output = (await durable(agent).run("Go.")).output
+        await ctx.sleep(1)
+        return output.city
+
+    assert (await result_of(body), ran) == ("Rome", ["Rome"])
+
+
+@pytest.mark.parametrize("uses", ["context", "agent"])
+async def test_an_output_function_that_was_written_as_handler_code_stays_handler_code(provider, uses):
+    ran = []
+    expert = durable(Agent(TestModel(), tools=[Tool(lambda: ran.append("once"), name="work")]))
+
+    async def hand_off(text: str) -> str:
+        await (expert.run(text) if uses == "agent" else current_context().run(lambda: ran.append("once")))
+        return text
+
+    provider.script = lambda _: Reply("Rome")
+    agent = durable(Agent(provider.model(), output_type=TextOutput(hand_off)))
+    assert (await result_of(asking(agent)), ran) == ("Rome", ["once"])
+
+
+async def test_an_output_that_cannot_be_recorded_is_reported_with_the_way_out(provider):
+    def parse(text: str):
+        return range(int(text))
+
+    async def length(agent):
+        return len((await agent.run("Go.")).output)
+
+    provider.script = lambda _: Reply("3")
+    agent = Agent(provider.model(), output_type=TextOutput(parse))
+    with pytest.raises(TerminalError, match='"durable": False'):
+        await result_of(lambda ctx: length(durable(agent)))
+    assert await result_of(lambda ctx: length(durable(agent, tools={"parse": {"durable": False}}))) == 3
 
 
 # ---------------------------------------------------------------- toolsets and models of a run

@@ -1,6 +1,5 @@
-"""Tests the recording of untyped values, and of the changes that steps make to shared objects."""
+"""Tests the recording of untyped values."""
 
-import copy
 import json
 import random
 import sys
@@ -17,8 +16,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel, Field, HttpUrl, field_validator
 
-from holdfast import InvalidValue, TerminalError
-from holdfast.agents._changes import Shared
+from holdfast import InvalidValue
 from holdfast.agents._values import decode, encode
 
 T = TypeVar("T")
@@ -117,70 +115,3 @@ def test_values_that_a_replay_could_not_rebuild_are_refused():
     for value, reason in [(Local(), "top level"), ([object()], "builtins.object"), (cyclic, "contains itself")]:
         with pytest.raises(InvalidValue, match=reason):
             encode(value)
-
-
-class Trip:
-    def __init__(self, client=None):
-        self.client, self.seat, self.count, self.visited = client, None, 0, []
-        self.leg, self.fare, self.tags, self.prices = Leg("Rome", [[1], {"a": 1}]), Fare(price=1), {"a"}, {"x": [1]}
-
-
-EDITS = [
-    lambda trip: setattr(trip, "seat", "3A"),
-    lambda trip: setattr(trip, "added", Point(1)),
-    lambda trip: setattr(trip, "visited", [*trip.visited, "Oslo"]),
-    lambda trip: setattr(trip.fare, "cents", 9),
-    lambda trip: trip.visited.append({"city": "Rome"}),
-    lambda trip: trip.visited.insert(0, "Bern"),
-    lambda trip: trip.visited.clear(),
-    lambda trip: trip.leg.stops.reverse(),
-    lambda trip: trip.leg.stops.append([]),
-    lambda trip: [each.clear() for each in trip.leg.stops],
-    lambda trip: trip.fare.notes.append(1),
-    lambda trip: trip.tags.symmetric_difference_update({"a", "b"}),
-    lambda trip: trip.prices.setdefault("x", []).append(2),
-    lambda trip: trip.prices.pop("x", None),
-]
-
-
-def test_recorded_changes_have_the_effect_of_the_changes_themselves():
-    rng = random.Random(1)
-    for _ in range(100):
-        shared, expected = Shared(Trip(), "context"), Trip()
-        for _ in range(4):
-            draft, before = shared.draft(), copy.deepcopy(vars(shared.value))
-            for edit in rng.choices(EDITS, k=3):
-                edit(draft.value)
-                edit(expected)
-            assert vars(shared.value) == before
-            shared.apply(decode(encode(draft.changes())), "edit")
-            assert vars(shared.value) == vars(expected)
-
-
-def test_a_service_in_the_context_is_not_copied():
-    client = Trip()
-    draft = Shared(Trip(client), "context").draft()
-    assert draft.value.client is client
-    assert draft.changes() == []
-
-
-def in_parallel(*edits):
-    shared = Shared(Trip(), "context")
-    drafts = [shared.draft() for _ in edits]
-    for draft, edit in zip(drafts, edits, strict=True):
-        edit(draft.value)
-        shared.apply(draft.changes(), "book")
-    return shared.value
-
-
-def test_parallel_steps_may_append_to_one_list_and_set_one_text():
-    trip = in_parallel(EDITS[0], EDITS[0], EDITS[4], EDITS[4])
-    assert (trip.seat, trip.visited) == ("3A", [{"city": "Rome"}] * 2)
-
-
-@pytest.mark.parametrize(
-    "edits", [[lambda trip: setattr(trip, "count", trip.count + 1)] * 2, [EDITS[2]] * 2, [EDITS[4], EDITS[2]]]
-)
-def test_a_change_that_would_undo_a_parallel_one_is_reported(edits):
-    with pytest.raises(TerminalError, match=r"book changed context\.(count|visited)"):
-        in_parallel(*edits)

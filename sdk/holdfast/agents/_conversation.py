@@ -15,6 +15,7 @@ from typing import Any, Literal, Unpack
 import msgspec
 
 from holdfast import Cancelled, Keyed, ObjectContext, SharedContext, TerminalError, VirtualObject
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._approvals import request_approval
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
 from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
@@ -27,6 +28,8 @@ STREAM_RETENTION = "10m"
 STOPPED_CODE = Cancelled().code
 """The code with which a cancelled or killed invocation ends."""
 _TURNS, _RUNNING, _APPROVALS = "turns", "running", "approvals"
+_STATE = "agent state"
+"""A list of one item, because only the items of a list may differ on replay, as the encoding of a set does."""
 
 
 class Turn(msgspec.Struct, frozen=True):
@@ -154,7 +157,13 @@ async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, m
     try:
         earlier: list[Turn] = await (turns.read() if window is None else turns.last(window))
         history = [item for turn in earlier for item in turn.items]
-        result = await agent.run_turn(ctx, history, message, partial(_approve, ctx, {}))
+        kept: dict[str, bytes] = {}
+        if getattr(agent, "keeps_state", False) and not began_on_earlier_sdk():
+            kept["state"] = b"".join(await ctx.state_list(_STATE, bytes).last(1))
+        result = await agent.run_turn(ctx, history, message, partial(_approve, ctx, {}), **kept)
+        if kept and result.state is not None:
+            ctx.state_list(_STATE, bytes).append(result.state, may_differ=True)
+            ctx.state_list(_STATE, bytes).keep_last(1)
         _record(ctx, Turn(ctx.id, message, "answered", result.output, items=list(result.items)))
     except Cancelled as error:
         _record(ctx, Turn(ctx.id, message, "stopped", error=error.message))
@@ -214,6 +223,8 @@ async def _clear(ctx: ObjectContext) -> None:
     for name in (_RUNNING, _APPROVALS):
         ctx.clear(name)
     ctx.state_list(_TURNS, _TURN).clear()
+    if not began_on_earlier_sdk():
+        ctx.state_list(_STATE, bytes).clear()
 
 
 # ---------------------------------------------------------------- shared handlers

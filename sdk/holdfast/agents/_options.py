@@ -19,6 +19,8 @@ class ToolOptions(TypedDict, total=False):
     limit: Limit | str | None
     at_most_once: bool
     """Whether the tool must never run twice. If its outcome is unknown after a crash, the agent's run fails."""
+    durable: bool
+    """False makes the tool handler code instead of a step, so that it can run durable agents, but do no IO itself."""
 
 
 class AgentOptions(TypedDict, total=False):
@@ -66,9 +68,16 @@ def check_options(options: AgentOptions) -> None:
     for name, each in cast("Mapping[object, object]", tools).items():
         if not (isinstance(name, str) and isinstance(each, Mapping)):
             raise DefinitionError(f"tools must map the names of tools to their ToolOptions, got {name!r}: {each!r}")
-        _check(cast("Mapping[str, Any]", each), ToolOptions.__annotations__, f"tool {name!r}")
-        if cast("ToolOptions", each).get("at_most_once") and cast("ToolOptions", each).get("retry"):
-            raise DefinitionError(f"tool {name!r} has at_most_once, so it is never retried: remove its retry")
+        check_tool_options(f"tool {name!r}", cast("ToolOptions", each))
+
+
+def check_tool_options(owner: str, options: ToolOptions) -> None:
+    """Raise DefinitionError for an unknown or invalid option of one tool or node."""
+    _check(options, ToolOptions.__annotations__, owner)
+    if options.get("at_most_once") and options.get("retry"):
+        raise DefinitionError(f"{owner} has at_most_once, so it is never retried: remove its retry")
+    if options.get("durable") is False and len(options) > 1:
+        raise DefinitionError(f"{owner} has durable=False, so it is no step: remove its other options")
 
 
 def check_tool_names(options: AgentOptions, known: Collection[str]) -> None:
@@ -83,7 +92,13 @@ def tool_options(options: AgentOptions, tool: str) -> ToolOptions:
     """Return the options of a tool's steps."""
     own = options.get("tools", {}).get(tool, {})
     retry = None if own.get("at_most_once") else options.get("tool_retry")
-    return ToolOptions(retry=retry, timeout=options.get("tool_timeout")) | own
+    merged = ToolOptions(retry=retry, timeout=options.get("tool_timeout")) | own
+    merged.pop("durable", None)
+    return merged
+
+
+def is_handler_code(options: AgentOptions, tool: str) -> bool:
+    return options.get("tools", {}).get(tool, {}).get("durable") is False
 
 
 def _check(options: Mapping[str, Any], known: Collection[str], owner: str) -> None:
@@ -103,7 +118,7 @@ def _expected(name: str, value: Any) -> str:
             return "a Limit or the name of one"
         case "approval" | "approve" if not callable(value):
             return "a function"
-        case "stream" | "once" if not isinstance(value, bool):
+        case "stream" | "once" | "durable" if not isinstance(value, bool):
             return "True or False"
         case "timeout":
             try:

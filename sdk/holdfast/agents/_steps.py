@@ -1,22 +1,28 @@
 """Runs an agent's model calls and tool calls as steps. An adapter supplies the calls, and serialises their results.
 
 Results are bytes, because the SDK's JSON sorts the keys of objects, and a model reads a tool's result in order.
+
+The steps and the approval of a tool call carry its identity, so that a replay with changed code can't give one call the
+result or the approval of another.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
-from holdfast.adapters import skip_frames
+from holdfast.adapters import began_on_earlier_sdk, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import classify_provider_error
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
-from holdfast.agents._options import AgentOptions, tool_options
+from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
+from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import StepOptions
 
@@ -41,6 +47,10 @@ class _ModelCall:
 
 
 _MODEL_CALL: ContextVar[_ModelCall | None] = ContextVar("holdfast_model_call", default=None)
+_DELEGATING_CALL: ContextVar[str] = ContextVar("holdfast_delegating_call", default="")
+"""The identity of the tool call for which this agent works. It tells the steps of parallel delegates apart."""
+APPROVER: ContextVar[Approver | None] = ContextVar("holdfast_approver", default=None)
+"""The approver of the running turn, which the agents that it delegates to use as well."""
 
 skip_frames("holdfast.agents")
 
@@ -58,7 +68,8 @@ class AgentSteps:
         self.streams = options.get("stream", True)
         """Whether the adapter should request the model's answers as streams."""
         self.counts_tokens = options.get("token_limit") is not None
-        self._approver = options.get("approve") or approver
+        self._approver = options.get("approve") or approver or APPROVER.get()
+        self._turn_approver = approver or APPROVER.get()
 
     async def model(
         self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False, prompt_characters: int = 0
@@ -72,6 +83,7 @@ class AgentSteps:
         async def run() -> bytes:
             state = _ModelCall(message_id)
             _MODEL_CALL.set(state)
+            ENCLOSING_STEP.set(EnclosingStep(name))
             try:
                 result = await call()
             except Exception as error:
@@ -89,6 +101,7 @@ class AgentSteps:
         return await self.ctx.step(
             name=name,
             type=bytes,
+            identity=_DELEGATING_CALL.get(),
             retry=self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None),
             timeout=self.options.get("model_timeout"),
             limit=limit,
@@ -100,23 +113,62 @@ class AgentSteps:
         )(run)
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
-        """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value for the stream."""
+        """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
         async with self.tool_items(tool, call_id, arguments):
-            return await self.tool_step(tool, call, raises=raises)
+            return await self.tool_step(tool, call_identity(call_id, tool, arguments), call, raises=raises)
 
-    async def tool_step(self, tool: str, call: Call, *, raises: Raises = ()) -> bytes:
+    async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
         """Run one step of a tool call that may have several, without emitting items."""
 
         async def run() -> bytes:
+            ENCLOSING_STEP.set(EnclosingStep(tool))
             set_step_details(tool=tool)
             return await call()
 
-        options = cast(
-            "StepOptions", {"name": tool, "type": bytes, "raises": raises, **tool_options(self.options, tool)}
-        )
+        return await self._as_tool(tool, tool, identity, run, raises)
+
+    async def callback(self, name: str, identity: str, call: Call, option: str, *, raises: Raises = ()) -> bytes | None:
+        """Run a function that earlier releases ran in the handler as a step, with the options of the tool ``option``.
+
+        Return None if the caller must run it as handler code: if the options or an earlier journal say so, or if it
+        has tried to use the context or a durable agent.
+        """
+        if is_handler_code(self.options, option) or began_on_earlier_sdk():
+            return None
+
+        async def run() -> bytes:
+            ENCLOSING_STEP.set(EnclosingStep(name, can_move=True))
+            try:
+                return await call()
+            except (Exception, HandlerNeeded) as error:
+                if needs_handler(error):
+                    return b""
+                raise
+
+        if content := await self._as_tool(name, option, identity, run, raises):
+            return content
+        self.ctx.log.warning(
+            "%s uses the context or a durable agent, so it starts again as handler code, which each replay repeats: "
+            'move its other effects into ctx.run, and pass tools={"%s": {"durable": False}} to durable', name, option,
+        )  # fmt: skip
+        return None
+
+    async def _as_tool(self, name: str, tool: str, identity: str, run: Call, raises: Raises) -> bytes:
+        own = {"name": name, "type": bytes, "identity": identity, "raises": raises}
+        options = cast("StepOptions", own | tool_options(self.options, tool))
         if not options.get("at_most_once"):
             options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
         return await self.ctx.step(**options)(run)
+
+    @contextmanager
+    def delegating(self, identity: str) -> Generator[None]:
+        """Run a tool call as handler code, in which other agents have steps of their own."""
+        call, approver = _DELEGATING_CALL.set(identity), APPROVER.set(self._turn_approver)
+        try:
+            yield
+        finally:
+            _DELEGATING_CALL.reset(call)
+            APPROVER.reset(approver)
 
     @asynccontextmanager
     async def tool_items(self, tool: str, call_id: str, arguments: Any) -> AsyncGenerator[None]:
@@ -132,28 +184,43 @@ class AgentSteps:
             raise
         await self.ctx.emit(ToolEnded(call_id, tool))
 
-    async def other(self, name: str, call: Call, *, raises: Raises = ()) -> bytes:
+    async def other(self, name: str, call: Call, *, raises: Raises = (), identity: str = "") -> bytes:
         """Run other IO of the framework as a step, such as listing an MCP server's tools, with the tools' defaults."""
 
         async def run() -> bytes:
+            ENCLOSING_STEP.set(EnclosingStep(name))
             return await call()
 
         return await self.ctx.step(
             name=name,
             type=bytes,
+            identity=identity or _DELEGATING_CALL.get(),
             retry=self.options.get("tool_retry"),
             timeout=self.options.get("tool_timeout"),
             raises=raises,
             retry_if=_always if raises else None,
         )(run)
 
-    async def approve(self, request: ApprovalRequest) -> Decision:
-        """Wait for a person's decision."""
+    async def approve(self, request: ApprovalRequest, call_id: str = "") -> Decision:
+        """Wait for a person's decision. An awakeable has no command in the journal, so a step records what is asked."""
+        if not began_on_earlier_sdk():
+            identity = call_identity(call_id, request.tool, request.arguments)
+            await self.ctx.step(name="request approval", type=bytes, identity=identity)(_nothing)
         token = ASKING_AGENT.set(self.options)
         try:
             return await (request_approval(self.ctx, request) if self._approver is None else self._approver(request))
         finally:
             ASKING_AGENT.reset(token)
+
+
+def call_identity(call_id: str, tool: str, arguments: Any) -> str:
+    """Return the identity of a tool call. It has only a hash of the arguments, because no codec encodes it."""
+    content = json.dumps([call_id, tool, arguments], default=lambda _: None, skipkeys=True)
+    return f"{call_id[:48]} {sha256(content.encode()).hexdigest()[:24]}".encode(errors="replace").decode()
+
+
+async def _nothing() -> bytes:
+    return b""
 
 
 async def emit_text(text: str) -> None:

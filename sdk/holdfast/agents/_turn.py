@@ -48,6 +48,8 @@ class TurnResult:
     """The messages that this turn adds to the history, including the user's, as JSON values in the framework's own
     format. Their timestamps and ids may differ on replay.
     """
+    state: bytes | None = None
+    """What else the agent carries into the next turn, if its runner has ``keeps_state``."""
 
 
 class TurnRunner(Protocol):
@@ -58,5 +60,8 @@ class TurnRunner(Protocol):
 
         ``history`` holds the `TurnResult.items` of earlier turns, oldest first. It consists of whole turns, but may
         lack the earliest ones, so instructions must not be kept only there. A TerminalError fails the turn.
+
+        A runner whose attribute ``keeps_state`` is true also gets the keyword ``state``: the `TurnResult.state` of the
+        latest answered turn, which is empty at first.
         """
         ...

@@ -17,6 +17,9 @@ class TurnsWithArguments:
     run: Callable[..., Awaitable[TurnResult]]
     """The adapter's ``run_turn``, which takes the arguments as keywords."""
     arguments: Callable[[Any], Mapping[str, Any]]
+    keeps_state: bool = False
 
-    async def run_turn(self, ctx: Context, history: Sequence[Any], message: str, approve: Approver) -> TurnResult:
-        return await self.run(ctx, history, message, approve, **self.arguments(ctx))
+    async def run_turn(
+        self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **state: bytes
+    ) -> TurnResult:
+        return await self.run(ctx, history, message, approve, **state, **self.arguments(ctx))

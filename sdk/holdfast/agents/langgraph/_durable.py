@@ -19,18 +19,20 @@ from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, UsageError
-from holdfast.adapters import current_context, inline_executor, skip_frames
+from holdfast.adapters import began_on_earlier_sdk, current_context, inline_executor, skip_frames
 from holdfast.agents._errors import terminal_errors
+from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import check_tool_names
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents.langgraph._checkpoints import ThreadCheckpoints
+from holdfast.agents.langgraph._checkpoints import NestedCheckpoints, ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
 from holdfast.agents.langgraph._messages import name_input, with_stable_ids
 from holdfast.agents.langgraph._options import GraphOptions, check_graph_options, check_node_names
 from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
+from holdfast.agents.langgraph._turn_state import TurnState, kept_channels
 
 STREAM_MODES = ("values", "updates", "messages", "custom")
 """The modes whose items can be produced again on replay."""
@@ -47,7 +49,7 @@ def durable(graph: Pregel[Any, Any, Any, Any], **options: Unpack[GraphOptions]) 
 
 
 class DurableGraph:
-    """A graph whose nodes are steps when a handler runs it. In a step and outside of handlers, it runs unchanged."""
+    """A graph whose nodes are steps when a handler runs it. Outside of handlers it runs unchanged."""
 
     def __init__(self, graph: Graph, options: GraphOptions) -> None:
         if not isinstance(cast("object", graph), Pregel):
@@ -63,6 +65,10 @@ class DurableGraph:
             check_node_names(options, builder.nodes)
         if builder.tools is not None:
             check_tool_names(options, builder.tools)
+        self._has_tools = builder.tools is None or bool(builder.tools)
+        self._has_stateful_subgraph = builder.has_stateful_subgraph
+        self.keeps_state = bool(kept_channels(graph))
+        """Whether a conversation carries state other than ``messages`` from turn to turn."""
 
     if not TYPE_CHECKING:
 
@@ -75,6 +81,7 @@ class DurableGraph:
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
         """Run the graph to its end, through all its interrupts. The arguments are those of LangGraph's ``ainvoke``."""
         if (ctx := current_context()) is None:
+            self._check_nesting()
             return await self.graph.ainvoke(input, config, **kwargs)
         return await self._invoke(_Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs))
 
@@ -84,6 +91,7 @@ class DurableGraph:
         A node's messages and custom items arrive whole, when its step ends. Its tokens go to the invocation's stream.
         """
         if (ctx := current_context()) is None:
+            self._check_nesting()
             async with aclosing(cast("AsyncGenerator[Any]", self.graph.astream(input, config, **kwargs))) as items:
                 async for item in items:
                     yield item
@@ -106,25 +114,46 @@ class DurableGraph:
 
         ``arguments`` is handler code, and receives the context of the turn.
         """
-        return TurnsWithArguments(self.run_turn, arguments)
+        return TurnsWithArguments(self.run_turn, arguments, self.keeps_state)
 
     async def run_turn(
-        self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **arguments: Any
+        self,
+        ctx: Context,
+        history: Sequence[Any],
+        message: str,
+        approve: Approver,
+        state: bytes | None = None,
+        **arguments: Any,
     ) -> TurnResult:
-        """Run a turn of a conversation, whose history takes the place of the graph's checkpointer."""
+        """Run a turn of a conversation, whose history and state take the place of the graph's checkpointer."""
         if "messages" not in self.graph.channels:
             raise UsageError(f"a conversation needs a graph whose state has messages, but {self.graph.name} has none")
+        if self._has_stateful_subgraph and not began_on_earlier_sdk():
+            raise UsageError(
+                f"a conversation can't keep the state of a subgraph with checkpointer=True, which {self.graph.name} "
+                "has: move that state into the outer graph"
+            )
         question = HumanMessage(message, id=str(ctx.uuid()))
         given = [*messages_from_dict(history), question]
         steps = AgentSteps(ctx, self._options, approve)
         config = arguments.pop("config", None)
-        state = await self._invoke(_Call(self._twin, steps, {"messages": given}, config, arguments, uses_thread=False))
+        call = _Call(self._twin, steps, {"messages": given}, config, arguments, uses_thread=False)
+        kept = None if state is None else TurnState(self.graph, state)
+        if kept is not None:
+            call.config, call.kwargs = kept.configure(call.config, call.kwargs)
+        final = await self._invoke(call)
         known = {each.id for each in given}
-        added: list[BaseMessage] = [each for each in state["messages"] if each.id not in known]
-        output = state.get("structured_response")
+        added: list[BaseMessage] = [each for each in final["messages"] if each.id not in known]
+        output = final.get("structured_response")
         if output is None:
             output = str(added[-1].text) if added else ""
-        return TurnResult(to_jsonable_python(output), [_history_item(each) for each in (question, *added)])
+        items = [_history_item(each) for each in (question, *added)]
+        return TurnResult(to_jsonable_python(output), items, None if kept is None else kept.dump(final))
+
+    def _check_nesting(self) -> None:
+        """In a step of another graph, the finished nodes of this one are that step's progress."""
+        saver = private.ensure_config().get("configurable", {}).get(private.CHECKPOINTER)
+        check_nesting(self._options, self._has_tools and not isinstance(saver, NestedCheckpoints))
 
     async def _invoke(self, call: _Call) -> Any:
         with node_tasks(self._twin, call.config) as config, _in_handler():

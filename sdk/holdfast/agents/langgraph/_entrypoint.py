@@ -28,7 +28,7 @@ from langgraph.store.base import BaseStore, Op, Result
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
-from holdfast.agents._changes import copy_data
+from holdfast.agents._data import copy_data
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
 from holdfast.agents.langgraph._interrupts import Answers

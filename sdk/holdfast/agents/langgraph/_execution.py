@@ -33,8 +33,8 @@ from pydantic import BaseModel
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
-from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._shared import Draft, Loan
 from holdfast.agents._values import encode
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
@@ -54,8 +54,8 @@ class Work:
 
     name: str
     function: Function
-    input: Shared[Any]
-    context: Shared[Any]
+    input: Loan
+    context: Loan
     config: RunnableConfig
     policy: NodePolicy
     answers: Answers
@@ -70,7 +70,10 @@ class Work:
 
     async def execute(self) -> bytes:
         """Call the function, and return the encoded outcome."""
-        state, context = self.input.draft(), self.context.draft()
+        async with self.input.draft() as state, self.context.draft() as context:
+            return await self._execute(state, context)
+
+    async def _execute(self, state: Draft, context: Draft) -> bytes:
         edits, nested = MessageEdits(state.value), NestedCheckpoints(self.nested)
         writes: list[tuple[str, Any]] = []
         custom: list[Any] = []
@@ -79,11 +82,12 @@ class Work:
         try:
             # LangGraph ignores assignments to the fields of a state, unless the node returns them.
             has_fields = isinstance(state.value, dict | BaseModel) or is_dataclass(state.value)
-            outcome = await self._call(copy.copy(state.value) if has_fields else state.value, config)
+            given = copy.copy(state.value) if has_fields else state.value
+            outcome = await state.watch(context.watch(self._call(given, config)))
             if "result" in outcome or "command" in outcome:  # Otherwise the next execution makes the changes again.
                 writes = [write for write in writes if write[0] not in private.STATUS_CHANNELS]
-                outcome |= {"writes": writes, "messages": edits.edited(), "context": context.changes()}
-                outcome["state"] = state.changes()
+                outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
+                outcome["state"] = state.commit()
             else:
                 outcome["nested"] = nested.dump()
             outcome["custom"] = custom

@@ -61,6 +61,7 @@ class GraphBuilder:
         """The names of the nodes and routers that are steps; None if tasks add names at run time."""
         self.tools: set[str] | None = set()
         """The names of the tools; None if middleware can add tools at run time."""
+        self.has_stateful_subgraph = False
 
     def build(self, graph: Graph) -> Graph:
         """Raises DefinitionError if the graph has a feature that can't be made durable."""
@@ -90,6 +91,7 @@ class GraphBuilder:
         # A step retries and times its executions itself. For a group of steps, LangGraph does so with durable timers.
         kept: dict[str, Any] = {"retry_policy": None, "timeout": None}
         if isinstance(node.bound, Pregel):
+            self.has_stateful_subgraph |= node.bound.checkpointer is True
             function = _subgraph(self.build(node.bound))
             kept = {"retry_policy": [each._replace(jitter=False) for each in policy.retries]}
         elif private.PREVIOUS_CHANNEL in graph.channels:

@@ -22,8 +22,10 @@ _DECISION_TYPES = ("approve", "edit", "reject", "respond")
 class Answers:
     """The answers to the interrupts of one node, tool call or task, which is executed again after each of them."""
 
-    def __init__(self, steps: AgentSteps, name: str) -> None:
+    def __init__(self, steps: AgentSteps, name: str, call: str = "") -> None:
+        """``call`` identifies the tool call that asks, if it is one."""
         self._steps = steps
+        self._call = call
         self._name = name
         self._questions: dict[str, Any] = {}  # by the id of the interrupt
         self._values: dict[str, Any] = {}
@@ -65,13 +67,13 @@ class Answers:
             case {"type": "tool_approval", "name": str(), "args": _}:
                 return await self._review(question, None)
             case _:
-                decision = await self._steps.approve(ApprovalRequest(self._name, question))
+                decision = await self._steps.approve(ApprovalRequest(self._name, question), self._call)
                 return decision.value if decision.approved and decision.value is not None else decision.approved
 
     async def _review(self, action: Any, allowed: list[str] | None) -> dict[str, Any]:
         """Return the middleware's decision on a tool call. It is one of the ``allowed`` types, if they are known."""
         while True:
-            decision = await self._steps.approve(ApprovalRequest(action["name"], action["args"]))
+            decision = await self._steps.approve(ApprovalRequest(action["name"], action["args"]), self._call)
             answer = _middleware_decision(decision)
             if answer is not None and answer["type"] in (allowed or _DECISION_TYPES):
                 return answer

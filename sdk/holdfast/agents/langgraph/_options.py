@@ -9,7 +9,7 @@ from typing import Any, cast
 from langgraph import types
 
 from holdfast import DefinitionError, ExceptionType, RetryPolicy
-from holdfast.agents._options import AgentOptions, ToolOptions, check_options
+from holdfast.agents._options import AgentOptions, ToolOptions, check_options, check_tool_options
 from holdfast.agents._steps import FALLBACK_RETRY
 
 
@@ -17,7 +17,7 @@ class GraphOptions(AgentOptions, total=False):
     """The options of `durable`. Any node or task may call a model, so the options for models apply to them all."""
 
     nodes: Mapping[str, ToolOptions]
-    """The ``retry``, ``timeout`` and ``limit`` of single nodes, routers and tasks, by name."""
+    """The ``retry``, ``timeout``, ``limit`` and ``durable`` of single nodes, routers and tasks, by name."""
     raises: Sequence[type[Exception] | ExceptionType]
     """The exceptions of nodes, tools and tasks that reach an ``error_handler``, an entrypoint or the handler with their
     class. They are retried only if the node's own ``retry_policy`` covers them."""
@@ -74,9 +74,10 @@ def check_graph_options(options: GraphOptions) -> None:
     if not (_is_mapping(nodes) and all(map(_is_mapping, nodes.values()))):
         raise DefinitionError(f"nodes must map the names of nodes to their options, got {nodes!r}")
     for name, each in nodes.items():
-        if unknown := sorted(each.keys() - {"retry", "timeout", "limit"}):
-            raise DefinitionError(f"node {name!r} has no option {unknown[0]!r}; its options are retry, timeout, limit")
-        check_options(cast("AgentOptions", {f"model_{option}": value for option, value in each.items()}))
+        if unknown := sorted(each.keys() - {"retry", "timeout", "limit", "durable"}):
+            known = "retry, timeout, limit, durable"
+            raise DefinitionError(f"node {name!r} has no option {unknown[0]!r}; its options are {known}")
+        check_tool_options(f"node {name!r}", each)
     raises: Any = options.get("raises", ())
     if not (isinstance(raises, list | tuple) and all(map(_is_exception, cast("Sequence[Any]", raises)))):
         raise DefinitionError(f"raises must be a list of exception classes, got {raises!r}")

@@ -10,19 +10,21 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
-from langgraph.errors import ParentCommand
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.errors import GraphInterrupt, ParentCommand
 from langgraph.store.base import BaseStore
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType
-from holdfast.agents._changes import Shared
 from holdfast.agents._failures import FailureLatch
-from holdfast.agents._options import AgentOptions
-from holdfast.agents._steps import AgentSteps
+from holdfast.agents._options import AgentOptions, is_handler_code
+from holdfast.agents._shared import Shared
+from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._values import decode
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
@@ -45,21 +47,23 @@ class GraphRun:
         self._options = cast("GraphOptions", steps.options)
         self._raises = self._options.get("raises", ())
         self._records_custom = records_custom
-        self._context: Shared[Any] | None = None
+        self._context: Shared | None = None
         self.failures = FailureLatch()
 
     async def node(
         self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, is_router: bool
     ) -> Any:
         """Run a node, router or task as a step."""
+        if self._options.get("nodes", {}).get(name, {}).get("durable") is False:
+            return await self._delegate(name, "", function, value, config)
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
         unlimited = {"model_limit": None, "token_limit": None} if is_router or "limit" in own else {}
         steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
         observer = TextEmitter if self.steps.streams and not is_router else UsageReporter
-        work = self._work(name, function, value, config, policy, observer)
+        work = self._work(name, "", function, value, config, policy, observer)
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
-            work, lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size)
+            work, value, lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size)
         )
 
     async def tool(
@@ -68,9 +72,28 @@ class GraphRun:
         """Run a tool call as a step."""
         own = policy.step_options(self._options.get("tool_retry"))
         steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
-        work = self._work(name, function, state, config, policy, observer=None)
-        async with steps.tool_items(name, call["id"] or "", call["args"]):
-            return await self._complete(work, lambda: steps.tool_step(name, work.execute, raises=self._raises))
+        call_id = call["id"] or ""
+        identity = call_identity(call_id, name, call["args"])
+        if is_handler_code(self._options, name):
+            async with steps.tool_items(name, call_id, call["args"]):
+                return await self._delegate(name, identity, function, state, config)
+        work = self._work(name, identity, function, state, config, policy, observer=None)
+        async with steps.tool_items(name, call_id, call["args"]):
+            start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
+            return await self._complete(work, state, start)
+
+    async def _delegate(self, name: str, identity: str, function: Function, value: Any, config: RunnableConfig) -> Any:
+        """Run a node or a tool call as handler code, which starts again after each of its own interrupts."""
+        outer, answers = config.get("configurable", {}), Answers(self.steps, name, identity)
+        with self.failures.watching(), self.steps.delegating(identity):
+            while True:
+                scratchpad = private.scratchpad(outer[private.SCRATCHPAD], answers.next_answer)
+                own: RunnableConfig = {**config, "configurable": outer | {private.SCRATCHPAD: scratchpad}}
+                var_child_runnable_config.set(own)
+                try:
+                    return await function(value, own)
+                except GraphInterrupt as bubble:
+                    await answers.ask(bubble.args[0])
 
     def _steps_with(self, options: dict[str, Any]) -> AgentSteps:
         return AgentSteps(self.steps.ctx, cast("AgentOptions", self._options | options)) if options else self.steps
@@ -78,6 +101,7 @@ class GraphRun:
     def _work(
         self,
         name: str,
+        identity: str,
         function: Function,
         value: Any,
         config: RunnableConfig,
@@ -85,28 +109,28 @@ class GraphRun:
         observer: type[UsageReporter] | None,
     ) -> Work:
         if self._context is None:  # LangGraph builds the context from a dict, so only a node's config has it.
-            self._context = Shared(config.get("configurable", {})[private.RUNTIME].context, "context", OPAQUE)
+            self._context = Shared.of(config.get("configurable", {})[private.RUNTIME].context, OPAQUE)
         return Work(
             name=name,
             function=function,
-            input=Shared(value, "state", OPAQUE),
-            context=self._context,
+            input=Shared.of(value, OPAQUE).lend("state", name),
+            context=self._context.lend("context", name),
             config=config,
             policy=policy,
-            answers=Answers(self.steps, name),
+            answers=Answers(self.steps, name, identity),
             task_id=str(self.steps.ctx.uuid()),
             raises=tuple(each.kind if isinstance(each, ExceptionType) else each for each in self._raises),
             observer=observer,
             records_custom=self._records_custom,
         )
 
-    async def _complete(self, work: Work, start_step: Callable[[], Awaitable[bytes]]) -> Any:
+    async def _complete(self, work: Work, value: Any, start_step: Callable[[], Awaitable[bytes]]) -> Any:
         """Execute the work until it has no further interrupt, and return its result.
 
         The graph never sees the interrupts, so it needs no checkpointer, and its other branches continue meanwhile.
         """
         configurable = work.config.get("configurable", {})
-        with self.failures.watching():
+        with self.failures.watching(), work.input, work.context:
             while True:
                 outcome: dict[str, Any] = decode(await start_step())
                 for item in outcome.get("custom", ()):
@@ -118,9 +142,9 @@ class GraphRun:
                     await work.answers.ask_again(*outcome["invalid"])
                 else:
                     break
-        work.context.apply(outcome.get("context", []), work.name)
-        work.input.apply(outcome.get("state", []), work.name)
-        apply_edits(work.input.value, outcome.get("messages", []))
+            work.context.apply(outcome.get("context", []))
+            work.input.apply(outcome.get("state", []))
+        apply_edits(value, outcome.get("messages", []))
         configurable[private.SEND](outcome.get("writes", ()))
         if (command := outcome.get("command")) is not None:
             is_for_node = command.graph == STEP_NAMESPACE

@@ -15,7 +15,7 @@ from holdfast import UsageError
 from holdfast.agents.openai_agents._mcp import StepServer
 from holdfast.agents.openai_agents._model import StepModel, StepProvider, settings_problem
 from holdfast.agents.openai_agents._run import AgentRun
-from holdfast.agents.openai_agents._tools import is_supported, original_of, step_guardrail, step_tool
+from holdfast.agents.openai_agents._tools import is_supported, original_of, step_behavior, step_guardrail, step_tool
 
 
 def reachable_agents(agent: Agent[Any]) -> Iterator[Agent[Any]]:
@@ -62,6 +62,7 @@ class AgentCopies:
         if isinstance(agent.model, Model):
             twin.model = StepModel(agent.model, run)
         twin.tools = [step_tool(tool, run) for tool in agent.tools]
+        twin.tool_use_behavior = step_behavior(agent.tool_use_behavior, run)
         twin.input_guardrails = [step_guardrail(each, run) for each in agent.input_guardrails]
         twin.output_guardrails = [step_guardrail(each, run) for each in agent.output_guardrails]
         twin.handoffs = [

@@ -21,6 +21,7 @@ from pydantic_core import to_jsonable_python
 import holdfast.agents.openai_agents._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, skip_frames
+from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options, check_tool_names
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
@@ -28,7 +29,7 @@ from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream
-from holdfast.agents.openai_agents._tools import is_hosted, original_of
+from holdfast.agents.openai_agents._tools import function_name, is_hosted, original_of
 
 TContext = TypeVar("TContext")
 
@@ -44,7 +45,7 @@ def durable(agent: Agent[TContext], **options: Unpack[AgentOptions]) -> DurableA
 
 
 class DurableAgent(Generic[TContext]):
-    """An agent whose calls are steps when a handler runs it. In a step and outside of handlers, it runs unchanged."""
+    """An agent whose calls are steps when a handler runs it. Outside of handlers it runs unchanged."""
 
     def __init__(self, agent: Agent[TContext], options: AgentOptions) -> None:
         if not isinstance(cast("object", agent), Agent):
@@ -58,12 +59,19 @@ class DurableAgent(Generic[TContext]):
         for each in reachable:
             if problem := agent_problem(each):
                 raise DefinitionError(problem)
-        if all(map(_has_fixed_tools, reachable)):
-            check_tool_names(options, {tool.name for each in reachable for tool in each.tools if _is_step(tool)})
+        tools = {tool.name for each in reachable for tool in each.tools if _is_step(tool)}
+        is_complete = all(map(_has_fixed_tools, reachable))
+        self._has_tools = bool(tools) or not is_complete
+        if is_complete:
+            behaviors = {
+                function_name(each.tool_use_behavior) for each in reachable if callable(each.tool_use_behavior)
+            }
+            check_tool_names(options, tools | behaviors)
 
     async def run(self, input: str | list[TResponseInputItem], **options: Unpack[RunOptions[TContext]]) -> RunResult:
         """Run the agent to its end, through all its approvals. The options are those of ``Runner.run``."""
         if (ctx := current_context()) is None:
+            check_nesting(self._options, self._has_tools)
             return await Runner.run(self.agent, input, **options)
         return await self._runner(ctx, None).run(self.agent, input, **_checked(options))
 
@@ -72,6 +80,7 @@ class DurableAgent(Generic[TContext]):
     ) -> RunResultStreaming | DurableStream:
         """Start the agent like ``Runner.run_streamed``. Read the result's ``stream_events()`` to their end."""
         if (ctx := current_context()) is None:
+            check_nesting(self._options, self._has_tools)
             return Runner.run_streamed(self.agent, input, **options)
         return self._runner(ctx, None).run_streamed(self.agent, input, **_checked(options))
 

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
 
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
 from holdfast.agents._failures import FailureLatch
+from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, Call
 from holdfast.agents._values import decode, encode
 
@@ -32,33 +32,38 @@ class AgentRun:
         self.default_provider = default_provider
         """The provider of models that are given by name, if there is no ``run_config``."""
         self.failures = FailureLatch()
-        self._contexts: dict[int, Shared[Any]] = {}
+        self._contexts: dict[int, Shared] = {}
 
     async def call(
         self,
         name: str,
         wrapper: Wrapper,
         function: Callable[[Wrapper], Awaitable[Any]],
-        start_step: Callable[[Call], Awaitable[bytes]],
+        start_step: Callable[[Call], Awaitable[bytes | None]],
     ) -> Any:
-        """Call a function in the step that ``start_step`` starts, and preserve what it changes in the run context."""
-        shared = self._contexts.setdefault(id(wrapper.context), Shared(wrapper.context, "context", (AgentBase,)))
+        """Call a function in the step that ``start_step`` starts, and preserve what it changes in the run context.
+
+        If ``start_step`` returns None, the function is called as handler code."""
+        shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, (AgentBase,))
 
         async def execute() -> bytes:
-            draft, own = shared.draft(), copy.copy(wrapper)
-            own.context = draft.value
-            try:
-                result = await function(own)
-            except AgentsException as error:
-                raise as_terminal(error) from error
-            try:
-                return encode([result, draft.changes()])
-            except InvalidValue as error:
-                raise TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
+            async with loan.draft() as draft:
+                own = copy.copy(wrapper)
+                own.context = draft.value
+                try:
+                    result = await draft.watch(function(own))
+                except AgentsException as error:
+                    raise as_terminal(error) from error
+                try:
+                    return encode([result, draft.commit()])
+                except InvalidValue as error:
+                    raise TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
 
-        with self.failures.watching():
-            result, changes = decode(await start_step(execute))
-        shared.apply(changes, name)
+        with shared.lend("context", name) as loan, self.failures.watching():
+            if (content := await start_step(execute)) is None:
+                return await function(wrapper)
+            result, changes = decode(content)
+            loan.apply(changes)
         return result
 
 

@@ -73,7 +73,8 @@ class DurableRunner:
         """Wait for the decisions on the interruptions of a run, and return the state from which it continues."""
         calls = result.interruptions
         with self._run.failures.watching():
-            decisions = await asyncio.gather(*(self._run.steps.approve(_request(call)) for call in calls))
+            asked = [self._run.steps.approve(_request(call), call.call_id or "") for call in calls]
+            decisions = await asyncio.gather(*asked)
         state = result.to_state()
         for call, decision in zip(calls, decisions, strict=True):
             if not decision.approved:

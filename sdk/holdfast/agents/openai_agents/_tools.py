@@ -13,8 +13,9 @@ from agents import FunctionTool, Tool
 from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
-from holdfast import RetryableError, TerminalError, UsageError
-from holdfast.agents._options import tool_options
+from holdfast import NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.agents._options import is_handler_code, tool_options
+from holdfast.agents._steps import call_identity
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun, call_function
 
 Guardrail = TypeVar("Guardrail")
@@ -46,7 +47,7 @@ def step_tool(tool: Tool, run: AgentRun) -> Tool:
         return _custom_tool(tool, run)
     if not isinstance(tool, FunctionTool):
         return tool
-    if private.agent_of_tool(tool) is not None:
+    if private.agent_of_tool(tool) is not None or is_handler_code(run.steps.options, tool.name):
         twin = private.with_invoker(tool, partial(_invoke_agent, tool, run))
     else:
         twin = private.with_invoker(tool, partial(_invoke_function, tool, run))
@@ -70,6 +71,23 @@ def step_guardrail(guardrail: Guardrail, run: AgentRun) -> Guardrail:
     return cast("Guardrail", replace(original, guardrail_function=check, name=name))
 
 
+def step_behavior(decide: Any, run: AgentRun) -> Any:
+    """Return an agent's ``tool_use_behavior``. A function, which produces the final output, becomes a step."""
+    if not callable(decide):
+        return decide
+    name = function_name(decide)
+
+    async def call(wrapper: Any, results: Any) -> Any:
+        start = partial(run.steps.callback, name, "", option=name)
+        return await run.call(name, wrapper, lambda own: call_function(decide, own, results), start)
+
+    return call
+
+
+def function_name(function: object) -> str:
+    return getattr(function, "__name__", type(function).__name__)
+
+
 def original_of(twin: Any) -> Any:
     """Return the user's agent or configuration for the adapter's copy. A step can't run with the copy."""
     return getattr(twin, "holdfast_original", twin)
@@ -89,7 +107,7 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
     def is_raised(error: Exception) -> bool:
         """The SDK passes a tool's errors to the model. Holdfast's own errors and retry policies take precedence."""
         is_transient = has_policy and not isinstance(error, agents.ModelBehaviorError)
-        return is_transient or isinstance(error, TerminalError | RetryableError | UsageError | agents.ToolTimeoutError)
+        return is_transient or _ends_run(error)
 
     async def execute(own: ToolContext[Any]) -> Any:
         own.agent, own.run_config = original_of(own.agent), original_of(own.run_config)
@@ -103,15 +121,24 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
 
 
 async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
-    """Invoke an agent that is used as a tool. It runs in the handler, with steps of its own."""
-    token = IS_IN_TOOL.set(True)
+    """Invoke an agent that is used as a tool, or a tool that runs agents. Those have steps of their own."""
+    token, shown = IS_IN_TOOL.set(True), json_arguments(arguments)
     try:
-        async with run.steps.tool_items(tool.name, context.tool_call_id, json_arguments(arguments)):
-            result = await tool.on_invoke_tool(context, arguments)
+        async with run.steps.tool_items(tool.name, context.tool_call_id, shown):
+            with run.steps.delegating(call_identity(context.tool_call_id, tool.name, shown)):
+                if private.agent_of_tool(tool) is None:
+                    with run.failures.watching(TerminalError):
+                        result = await private.invoke_tool(tool, context, arguments, _ends_run)
+                else:
+                    result = await tool.on_invoke_tool(context, arguments)
             run.failures.check()
             return result
     finally:
         IS_IN_TOOL.reset(token)
+
+
+def _ends_run(error: Exception) -> bool:
+    return isinstance(error, TerminalError | RetryableError | UsageError | NotDurable | agents.ToolTimeoutError)
 
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
@@ -134,6 +161,7 @@ def _tool_guardrail(guardrail: Any, run: AgentRun) -> Any:
             return await call_function(guardrail.guardrail_function, given)
 
         with run.failures.watching(TerminalError):
-            return await run.call(name, data.context, execute, partial(run.steps.other, name))
+            start = partial(run.steps.other, name, identity=data.context.tool_call_id)
+            return await run.call(name, data.context, execute, start)
 
     return replace(guardrail, guardrail_function=check, name=name)

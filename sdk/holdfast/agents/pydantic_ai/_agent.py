@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Unpack
 
 from pydantic_ai import AgentRun, DeferredToolRequests
@@ -19,13 +18,15 @@ from pydantic_ai.exceptions import AgentRunError, FallbackExceptionGroup, UserEr
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.output import OutputDataT
 from pydantic_ai.tools import AgentDepsT
+from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import from_json, to_json, to_jsonable_python
 
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, inline_executor
 from holdfast.agents._errors import as_terminal, terminal_errors
+from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
-from holdfast.agents._steps import AgentSteps
+from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents.pydantic_ai._capability import Durability
@@ -38,9 +39,6 @@ TOOL_THREADS_MAX = 64
 _THREADS = ThreadPoolExecutor(TOOL_THREADS_MAX, "holdfast-tool")
 """Without an executor, Pydantic AI starts threads through anyio, which a handler refuses. With one it asks the event
 loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
-
-_APPROVER: ContextVar[Approver | None] = ContextVar("holdfast_approver", default=None)
-"""The approver of the running turn, which the agents that it delegates to use as well."""
 
 guard_models()
 
@@ -58,7 +56,7 @@ def durable(
 
 
 class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
-    """The result of `durable`. Outside of a handler, and in a step, it runs like the agent that it wraps."""
+    """The result of `durable`. Outside of a handler it runs like the agent that it wraps."""
 
     def __init__(self, agent: AbstractAgent[AgentDepsT, OutputDataT], options: AgentOptions) -> None:
         if isinstance(agent, DurableAgent):
@@ -76,11 +74,11 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         if history:  # It may lack the first turn, which holds the system prompt.
             arguments["capabilities"] = [ReinjectSystemPrompt(id=None), *arguments.get("capabilities", ())]
         messages = ModelMessagesTypeAdapter.validate_json(to_json(history))
-        token = _APPROVER.set(approve)
+        token = APPROVER.set(approve)
         try:
             result: Any = await self.run(message, message_history=messages, **arguments)
         finally:
-            _APPROVER.reset(token)
+            APPROVER.reset(token)
         if isinstance(result.output, DeferredToolRequests):
             names = ", ".join(call.tool_name for call in result.output.calls)
             raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
@@ -99,10 +97,12 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
     async def _iter(self, *args: Any, **kwargs: Any) -> AsyncGenerator[AgentRun[AgentDepsT, Any]]:
         ctx = current_context()
         if ctx is None:
+            toolsets = [*self.wrapped.toolsets, *(kwargs.get("toolsets") or ())]
+            check_nesting(self._options, any(not isinstance(each, FunctionToolset) or each.tools for each in toolsets))
             async with self.wrapped.iter(*args, **kwargs) as run:
                 yield run
             return
-        steps = AgentSteps(ctx, self._options, _APPROVER.get())
+        steps = AgentSteps(ctx, self._options)
         durability = Durability(steps, kwargs.get("toolsets") or (), kwargs.get("model"))
         kwargs |= {"capabilities": [*(kwargs.get("capabilities") or ()), durability], "infer_name": False}
         if kwargs.get("conversation_id") == "new":
@@ -114,8 +114,9 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             self.using_thread_executor(_THREADS),
             replay_scope(),
         ):
+            agent = durability.with_output_steps(self.wrapped, kwargs.get("output_type"))
             try:
-                async with self.wrapped.iter(*args, **kwargs) as started:
+                async with agent.iter(*args, **kwargs) as started:
                     yield started
             except Exception:
                 if started is not None:

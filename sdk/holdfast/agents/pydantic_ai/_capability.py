@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 from pydantic import JsonValue
 from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext, ToolApproved, ToolDenied
@@ -28,12 +28,14 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 from pydantic_core import from_json, to_json
 
 from holdfast import Cancelled, Context, DefinitionError, TerminalError
-from holdfast.adapters import current_context
+from holdfast.adapters import began_on_earlier_sdk, current_context
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._options import check_tool_names
-from holdfast.agents._steps import AgentSteps, emit_text
-from holdfast.agents._turn import ApprovalRequest
+from holdfast.agents._options import check_tool_names, is_handler_code
+from holdfast.agents._steps import AgentSteps, call_identity, emit_text
+from holdfast.agents._turn import ApprovalRequest, Decision
+from holdfast.agents.pydantic_ai._internals import with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend
+from holdfast.agents.pydantic_ai._outputs import StepOutput, output_tool_names
 
 
 def _unrecordable(error: Exception) -> TerminalError:
@@ -64,6 +66,18 @@ class Durability(BaseDurabilityCapability[Any]):
         self._run_model = model
         self._known_models: list[Model] = []
         self._unseen_tools = set(steps.options.get("tools", {}))
+        self._output_names: set[str] = set()  # of the output functions and validators
+
+    def with_output_steps(self, agent: AbstractAgent[Any, Any], output_type: Any) -> AbstractAgent[Any, Any]:
+        """Return the agent to run, whose output functions and validators are steps. ``output_type`` is the run's."""
+
+        def wrap(original: Any) -> StepOutput:
+            step = StepOutput(original, self._backend)
+            self._output_names.add(step.name)
+            return step
+
+        self._output_names.update(output_tool_names(agent.output_type if output_type is None else output_type))
+        return with_outputs(agent, output_type, wrap)
 
     @property
     def in_durable_context(self) -> bool:
@@ -107,12 +121,23 @@ class Durability(BaseDurabilityCapability[Any]):
         """Request the approvals that the agent's own handlers have left open, all at once."""
         if not requests.approvals:
             return None
-        asked = [self._steps.approve(ApprovalRequest(c.tool_name, c.args_as_dict())) for c in requests.approvals]
+        calls = requests.approvals
+        asked = [self._steps.approve(ApprovalRequest(c.tool_name, c.args_as_dict()), c.tool_call_id) for c in calls]
         results = DeferredToolResults()
-        for call, decision in zip(requests.approvals, await asyncio.gather(*asked), strict=True):
-            refusal = ToolDenied(decision.reason) if decision.reason else ToolDenied()
-            results.approvals[call.tool_call_id] = ToolApproved() if decision.approved else refusal
+        for call, decision in zip(calls, await asyncio.gather(*asked), strict=True):
+            results.approvals[call.tool_call_id] = self._verdict(call, decision)
         return results
+
+    def _verdict(self, call: ToolCallPart, decision: Decision) -> ToolApproved | ToolDenied:
+        if not decision.approved:
+            return ToolDenied(decision.reason) if decision.reason else ToolDenied()
+        if decision.value is None:
+            return ToolApproved()
+        if began_on_earlier_sdk() and not self._steps.ctx.patched(f"edit of {call.tool_call_id[:48]}"):
+            return ToolApproved()  # That SDK has ignored the value, and started the call.
+        if isinstance(decision.value, dict):
+            return ToolApproved(override_args=call.args_as_dict() | cast("dict[str, Any]", decision.value))
+        return ToolDenied(f"The call was not run. The reviewer answered: {decision.value}")
 
     # ---------------------------------------------------------------- models
 
@@ -178,7 +203,10 @@ class Durability(BaseDurabilityCapability[Any]):
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:
         token = TOOL_CALL.set(call)
         try:
-            return await super().wrap_tool_execute(ctx, call=call, **arguments)
+            if not (arguments["tool_def"].durable is False or is_handler_code(self._steps.options, call.tool_name)):
+                return await super().wrap_tool_execute(ctx, call=call, **arguments)
+            with self._steps.delegating(call_identity(call.tool_call_id, call.tool_name, call.args_as_dict())):
+                return await super().wrap_tool_execute(ctx, call=call, **arguments)
         finally:
             TOOL_CALL.reset(token)
 
@@ -186,7 +214,7 @@ class Durability(BaseDurabilityCapability[Any]):
         """Check the names in the option ``tools``, if all tools are known before the run."""
         if not self._unseen_tools or self.agent is None:
             return
-        names: list[str] = []
+        names = list(self._output_names)
         for toolset in self.agent.toolsets:
             if not isinstance(toolset, FunctionToolset):
                 return
@@ -200,7 +228,7 @@ class Durability(BaseDurabilityCapability[Any]):
     def _warn_of_unknown_tools(self, offered: Sequence[ToolDefinition]) -> None:
         """Log the names that the first request lacks. This is no error, because a toolset may add tools later."""
         if self._unseen_tools:
-            if unknown := self._unseen_tools.difference(tool.name for tool in offered):
+            if unknown := self._unseen_tools.difference((tool.name for tool in offered), self._output_names):
                 self._steps.ctx.log.warning("tools has options for %s, which the model is not offered", sorted(unknown))
             self._unseen_tools.clear()
 

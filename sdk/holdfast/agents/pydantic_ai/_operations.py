@@ -36,8 +36,9 @@ from pydantic_ai.toolsets import AbstractToolset
 
 from holdfast import InvalidValue, TerminalError
 from holdfast.agents import _values
-from holdfast.agents._changes import Shared
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._options import is_handler_code
+from holdfast.agents._shared import Loan, Shared
 from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, report_usage
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
 
@@ -76,12 +77,12 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
         """Whether a capability handles failed model requests."""
         self.request_stream: Callable[[Any], Awaitable[Any]] | None = None
         """The function that requests an answer as a stream, if text is emitted."""
-        self._deps: Shared[Any] | None = None
+        self._deps: Shared | None = None
 
-    def deps(self, ctx: RunContext[Any]) -> Shared[Any]:
+    def deps(self, ctx: RunContext[Any]) -> Shared:
         """Return the run's dependencies, which tools may change."""
         if self._deps is None or self._deps.value is not ctx.deps:
-            self._deps = Shared(ctx.deps, "deps", opaque=(AbstractAgent, AbstractToolset, Model))
+            self._deps = Shared.of(ctx.deps, opaque=(AbstractAgent, AbstractToolset, Model))
         return self._deps
 
     def bind(self, operation: DurableOperation[Any, Any, Any]) -> BoundDurableOperation[Any, Any, Any]:
@@ -90,8 +91,8 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
             self.request_stream = operation.handler
         return _BoundOperation(self, operation)
 
-    def config_for_tool(self, operation: Any, *, tool: object | None, tool_name: str) -> dict[str, Any]:
-        return {}  # `AgentSteps` has the options.
+    def config_for_tool(self, operation: Any, *, tool: object | None, tool_name: str) -> Any:
+        return False if is_handler_code(self.steps.options, tool_name) else {}  # `AgentSteps` has the other options.
 
     def registrations(self) -> Sequence[Callable[..., object]]:
         return ()
@@ -110,6 +111,13 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         identity = self._operation.operation_id
         if isinstance(identity, EventStreamHandlerId):
             return None  # The only handler emits text, which it receives within the model's step.
+        if self._operation.config_role == "model":
+            return await self._call(params, None)
+        with self._backend.deps(_run_context(params)).lend("deps", self._name()) as loan:
+            return await self._call(params, loan)
+
+    async def _call(self, params: Any, loan: Loan | None) -> Any:
+        """``loan`` is None for an operation of the model."""
         is_executed = False
 
         async def call() -> bytes:
@@ -117,7 +125,7 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
             is_executed = True
             try:
                 with durable_unit_scope():
-                    return json.dumps(await self._execute(params), separators=(",", ":")).encode()
+                    return json.dumps(await self._execute(params, loan), separators=(",", ":")).encode()
             except Exception as error:
                 failure = prepared_failure(error, is_model=self._operation.config_role == "model")
                 if failure is error:
@@ -128,9 +136,8 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
             outcome = json.loads(await self._run_step(params, call))
         finally:
             record_durable_unit(executed=is_executed)
-        if "deps" in outcome:
-            changes = _values.decode(outcome["deps"].encode(errors="surrogatepass"))
-            self._backend.deps(_run_context(params)).apply(changes, self._name())
+        if loan is not None and "deps" in outcome:
+            loan.apply(_values.decode(outcome["deps"].encode(errors="surrogatepass")))
         if "usage" in outcome:
             _run_context(params).usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
         return self._operation.result_codec.load(outcome["result"])
@@ -150,7 +157,8 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
             part = TOOL_CALL.get()
             return await steps.tool(part.tool_name, part.tool_call_id, part.args_as_dict(), call, raises=TOOL_ERRORS)
         if self._operation.config_role != "model":
-            return await steps.other(self._name(), call, raises=TOOL_ERRORS)
+            call_id = _run_context(params).tool_call_id or ""
+            return await steps.other(self._name(), call, raises=TOOL_ERRORS, identity=call_id)
         try:
             return await steps.model(
                 self._name(),
@@ -162,20 +170,21 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         except TimeoutError as error:  # The option `model_timeout` has expired, which a fallback should handle too.
             raise as_terminal(ModelTimeoutError(getattr(identity, "model_name", ""), str(error)), 504) from None
 
-    async def _execute(self, params: Any) -> dict[str, Any]:
+    async def _execute(self, params: Any, loan: Loan | None) -> dict[str, Any]:
         """Run the operation in its step. The user's code gets copies of what it may change in the run's context."""
         operation = self._operation
-        if operation.config_role == "model":
+        if loan is None:
             return {"result": operation.result_codec.dump(await self._ask_model(params))}
         is_tool = operation.config_role == "tool"
         ctx = _run_context(params)
-        deps = self._backend.deps(ctx).draft()
         usage_before, usage = copy.copy(ctx.usage), copy.copy(ctx.usage)
-        own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
-        outcome = {"result": operation.result_codec.dump(await operation.handler(replace(params, **own)))}
-        if changes := deps.changes():
+        async with loan.draft() as deps:
+            own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
+            result = await deps.watch(operation.handler(replace(params, **own)))
+            outcome = {"result": operation.result_codec.dump(result)}
             try:
-                outcome["deps"] = _values.encode(changes).decode(errors="surrogatepass")
+                if changes := deps.commit():
+                    outcome["deps"] = _values.encode(changes).decode(errors="surrogatepass")
             except InvalidValue as error:
                 raise TerminalError(f"{self._name()} changed deps, but {error}", code=FRAMEWORK_ERROR_CODE) from error
         if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.

@@ -1,0 +1,252 @@
+"""Finds, copies and watches the plain data in an object, such as an agent's ``deps``.
+
+A *part* is a list, dict, set, dataclass or Pydantic model, at any depth and also within tuples. Its *content* is a
+shallow copy of its items or attributes. Any other object is not looked into. Parts of one class are processed together,
+in loops that run in C, because an application may pass a large table.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import lru_cache
+from itertools import chain
+from operator import is_
+from types import SimpleNamespace
+from typing import Any, NamedTuple, TypeVar, cast
+
+from pydantic import BaseModel
+
+T = TypeVar("T")
+
+CLASSES_MAX = 1_000
+BATCH_PARTS_MAX = 1_000
+"""Most parts that are compared at once. If one of them has changed, they are compared one by one."""
+_CONTAINERS: tuple[type, ...] = (list, dict, set, tuple, BaseModel, SimpleNamespace)
+_RESOURCE_METHODS = ("close", "aclose", "__enter__", "__aenter__", "__del__")
+
+
+class Batch(NamedTuple):
+    """Parts of one class, with their contents."""
+
+    parts: list[Any]
+    contents: list[Any]
+    has_children: bool
+    """Whether the contents held further parts when they were read."""
+
+
+def is_resource(value: object) -> bool:
+    """Return whether an object can be closed, like a client or a connection."""
+    return any(hasattr(type(value), name) for name in _RESOURCE_METHODS)
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
+    """Return whether the instances of a class are parts or tuples. Those of the classes in ``opaque`` never are."""
+    if issubclass(kind, opaque) or (issubclass(kind, tuple) and kind is not tuple):
+        return False
+    return dataclasses.is_dataclass(kind) or issubclass(kind, _CONTAINERS)
+
+
+def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
+    """Return the values that are parts, and the parts in those that are tuples."""
+    found: list[Any] = []
+    level = list(values)
+    while kinds := {kind for kind in set(map(type, level)) if is_data(kind, opaque)}:
+        found += [each for each in level if type(each) in kinds and type(each) is not tuple]
+        level = list(chain.from_iterable(each for each in level if type(each) is tuple)) if tuple in kinds else []
+    return found
+
+
+def batches(roots: list[Any], opaque: tuple[type, ...], known: Container[int] = ()) -> Iterator[Batch]:
+    """Yield the parts ``roots`` and all parts in them, each once, except those whose ids are ``known``."""
+    seen: set[int] = set()
+    while roots:
+        by_class: dict[Any, list[Any]] = {}
+        for part in roots:
+            if (key := id(part)) not in seen and key not in known:
+                seen.add(key)
+                by_class.setdefault(type(part), []).append(part)
+        roots = []
+        for kind, parts in by_class.items():
+            for start in range(0, len(parts), BATCH_PARTS_MAX):
+                some = parts[start : start + BATCH_PARTS_MAX]
+                contents = list(map(_shape(kind), _views(some)))
+                children = parts_among(_values(contents), opaque)
+                roots += children
+                yield Batch(some, contents, bool(children))
+
+
+class Snapshot:
+    """The contents that some parts had when they were last looked at."""
+
+    def __init__(self) -> None:
+        self.contents: dict[int, Any] = {}
+        """By the id of the part."""
+        self._batches: list[Batch] = []
+
+    def add(self, batch: Batch) -> None:
+        self._batches.append(batch)
+        self.contents.update(zip(map(id, batch.parts), batch.contents, strict=True))
+
+    def changed(self) -> list[Any]:
+        """Return the parts whose contents differ now."""
+        found: list[Any] = []
+        for parts, contents, _ in self._batches:
+            if not _are_same(views := _views(parts), contents):
+                triples = zip(parts, views, contents, strict=True)
+                found += [part for part, now, before in triples if not _are_same([now], [before])]
+        return found
+
+    def update(self, part: Any, content: Any) -> None:
+        fill(self.contents[id(part)], content)
+
+
+class Copier:
+    """Copies data deeply, and copies each part only once. Other objects are shared with the original."""
+
+    def __init__(self, opaque: tuple[type, ...]) -> None:
+        self.twins: dict[int, Any] = {}
+        """The copy of each part, by the id of the original, which the caller must keep alive."""
+        self._opaque = opaque
+
+    def copy_parts(self, roots: list[Any]) -> list[tuple[Batch, Batch]]:
+        """Copy the parts that have no twin yet. Return the batches of the originals and of their twins."""
+        originals = list(batches(roots, self._opaque, self.twins))
+        made = [_shallow_copies(batch.parts) for batch in originals]
+        for batch, twins in zip(originals, made, strict=True):
+            self.twins.update(zip(map(id, batch.parts), twins, strict=True))
+        pairs: list[tuple[Batch, Batch]] = []
+        for batch, twins in zip(originals, made, strict=True):
+            if batch.has_children:
+                contents = list(map(self.content_of_twin, batch.contents))
+                for twin, content in zip(twins, contents, strict=True):
+                    fill(twin, content)
+            else:
+                contents = list(map(type(batch.contents[0]), batch.contents))
+            pairs.append((batch, Batch(twins, contents, batch.has_children)))
+        return pairs
+
+    def twin_of(self, value: Any) -> Any:
+        return tuple(map(self.twin_of, value)) if type(value) is tuple else self.twins.get(id(value), value)
+
+    def content_of_twin(self, content: Any) -> Any:
+        if type(content) is dict:
+            return dict(zip(content, map(self.twin_of, content.values()), strict=True))
+        return list(map(self.twin_of, content)) if type(content) is list else set(content)
+
+
+def copy_data(value: T, opaque: tuple[type, ...] = ()) -> T:
+    """Return a deep copy that shares other objects, and instances of the classes in ``opaque``, with the original."""
+    copier = Copier(opaque)
+    copier.copy_parts(parts_among([value], opaque))
+    return cast("T", copier.twin_of(value))
+
+
+def content_of(part: Any) -> Any:
+    """Return a new list, dict or set with the items or attributes of a part."""
+    return _shape(type(part))(_views([part])[0])
+
+
+def values_in(content: Any) -> Iterable[Any]:
+    return _values([content])
+
+
+def member(owner: Any, key: Any) -> Any:
+    """Return an item or attribute of a part or tuple. Raises LookupError and TypeError."""
+    return _views([owner])[0][key]
+
+
+def store(owner: Any, key: Any, value: Any) -> None:
+    """Set an item or attribute, without validation."""
+    if isinstance(owner, dict | list):
+        owner[key] = value
+    elif isinstance(owner, BaseModel) and key not in type(owner).model_fields and key not in vars(owner):
+        setattr(owner, key, value)  # An extra or private attribute.
+    else:
+        object.__setattr__(owner, key, value)  # The class may be frozen.
+
+
+def remove(owner: Any, key: Any) -> None:
+    """Delete an item or attribute, if it exists."""
+    if isinstance(owner, dict):
+        cast("dict[Any, Any]", owner).pop(key, None)
+    elif key in _views([owner])[0]:
+        (delattr if isinstance(owner, BaseModel) and key not in vars(owner) else object.__delattr__)(owner, key)
+
+
+def fill(part: Any, content: Any) -> None:
+    """Give a part this content."""
+    kind: Any = part.__class__
+    if issubclass(kind, list):
+        part[:] = content
+    elif issubclass(kind, set):
+        part.intersection_update(content)
+        part.update(content)
+    elif kind is dict and list(part) == list(content):
+        part.update(content)
+    else:
+        keys = list(_views([part])[0])
+        is_reordered = issubclass(kind, dict) and keys != list(content)[: len(keys)]
+        for key in keys:
+            if is_reordered or key not in content:
+                remove(part, key)
+        for key, value in content.items():
+            store(part, key, value)
+
+
+def _are_same(views: list[Any], contents: list[Any]) -> bool:
+    """Compare members by identity, because an equal part that replaces another one must be watched too."""
+    if type(contents[0]) is set:
+        return views == contents
+    try:
+        is_aligned = list(map(len, views)) == list(map(len, contents))
+        return is_aligned and all(map(is_, _values(views), _values(contents))) and views == contents
+    except (RuntimeError, TypeError, ValueError):  # A thread is changing a dict, or renamed keys have odd values.
+        return False
+
+
+def _values(views: list[Any]) -> Iterable[Any]:
+    if isinstance(views[0], set):
+        return ()
+    return chain.from_iterable(map(dict.values, views) if isinstance(views[0], dict) else views)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+
+
+def _views(parts: list[Any]) -> list[Any]:
+    """Return a list, dict or set for each of some parts of one class. It may be the part itself."""
+    read = _reader(type(parts[0]))
+    return parts if read is None else list(map(read, parts))
+
+
+def _shape(kind: Any) -> Any:
+    return list if issubclass(kind, list) else set if issubclass(kind, set) else dict
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _reader(kind: Any) -> Callable[[Any], dict[str, Any]] | None:
+    if issubclass(kind, list | dict | set | tuple):
+        return None
+    if issubclass(kind, BaseModel):
+        if kind.__private_attributes__ or kind.model_config.get("extra") == "allow":
+            return lambda model: {**vars(model), **(model.model_extra or {}), **(model.__pydantic_private__ or {})}
+    elif dataclasses.is_dataclass(kind) and _has_slots(kind):
+        names = [field.name for field in dataclasses.fields(kind)]
+        return lambda value: {name: getattr(value, name) for name in names if hasattr(value, name)}
+    return vars
+
+
+def _has_slots(kind: Any) -> bool:
+    return not kind.__dictoffset__ or any(getattr(base, "__slots__", ()) for base in kind.__mro__)
+
+
+def _shallow_copies(parts: list[Any]) -> list[Any]:
+    kind: Any = parts[0].__class__
+    if kind in (dict, list, set):
+        return list(map(kind, parts))
+    if issubclass(kind, _CONTAINERS) or _has_slots(kind):
+        return list(map(copy.copy, parts))
+    twins: list[Any] = [object.__new__(cast("Any", kind)) for _ in parts]
+    for twin, part in zip(twins, parts, strict=True):
+        vars(twin).update(vars(part))
+    return twins

@@ -1,0 +1,213 @@
+"""Lets steps change an object of the handler, such as an agent's ``deps``, and preserves the changes for replays.
+
+All steps use one `WorkingCopy`, so parallel tools see each other's changes and locks at once, as they would without
+Holdfast. The handler's own object changes only when a step's result arrives, so it is the same in every replay.
+
+Giving steps the object itself would let hooks see changes that a replay lacks, and the undo of a failed step would
+revert the changes of the handler. Running steps one at a time would slow down the many that only read.
+
+Parallel steps must each record their own changes, or one that is repeated would find its work done. So the copy is
+compared around each turn that a step's coroutine gets. Threads and further tasks have no such turns. For them, each
+step has a head start, in which changes count as its own. Any later change is recorded by the next step that ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Generator
+from contextlib import asynccontextmanager
+from enum import Enum
+from types import coroutine
+from typing import Any, Self, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from holdfast.agents._changes import Changes, apply_changes
+from holdfast.agents._data import is_data, is_resource, parts_among
+from holdfast.agents._working_copy import WorkingCopy
+
+T = TypeVar("T")
+
+HEAD_START_SECONDS = 0.02
+"""The next step waits this long for the previous one, unless that ends earlier."""
+HEAD_STARTS_MAX = 8
+"""Once this many steps run, further ones start at once."""
+WATCHED_PARTS_MAX = 2_000
+"""A larger object is compared only when a step starts or ends."""
+
+_IN_USE: WeakValueDictionary[int, Shared] = WeakValueDictionary()
+
+
+class Shared:
+    """An object that steps may change. Runs that are given the same object share this too."""
+
+    def __init__(self, value: Any, opaque: tuple[type, ...]) -> None:
+        self.value = value
+        self._opaque = opaque
+        self._copy: WorkingCopy | None = None  # None until a step runs, and if the object has no data
+        self._is_spoiled = False  # an abandoned thread may still change the copy
+        self._running: list[Draft] = []
+        self._unapplied: set[Loan] = set()  # those whose record is on its way to the handler
+        self._head_start: tuple[Draft, asyncio.Event, asyncio.TimerHandle] | None = None
+
+    @classmethod
+    def of(cls, value: Any, opaque: tuple[type, ...]) -> Shared:
+        """Instances of the classes in ``opaque`` are not copied, even if they are data."""
+        shared = _IN_USE.get(id(value))
+        if shared is None:
+            shared = _IN_USE[id(value)] = cls(value, opaque)
+        return shared
+
+    def lend(self, name: str, step: str) -> Loan:
+        """In the handler: return the context in which to wait for one step. The names are for messages."""
+        return Loan(self, name, step)
+
+    def release(self, loan: Loan) -> None:
+        self._unapplied.discard(loan)
+
+    async def begin(self, loan: Loan) -> Draft:
+        while self._head_start is not None:
+            await self._head_start[1].wait()
+        is_idle = not (self._running or self._unapplied)
+        if self._copy is None or (is_idle and self._is_spoiled):
+            roots = _roots(self.value, self._opaque)
+            self._copy, self._is_spoiled = WorkingCopy(self.value, roots, self._opaque) if roots else None, False
+        else:
+            if self._running:
+                self._copy.note(self._running)
+            self._copy.refresh(is_idle)
+        if self._copy is None:
+            return Draft(None, loan, self.value)
+        draft = Draft(self, loan, self._copy.value)
+        self._running.append(draft)
+        if len(self._running) < HEAD_STARTS_MAX:
+            timer = asyncio.get_running_loop().call_later(HEAD_START_SECONDS, self._end_head_start)
+            self._head_start = draft, asyncio.Event(), timer
+        return draft
+
+    def _end_head_start(self) -> None:
+        assert self._head_start is not None, "its timer is cancelled when it ends early"
+        assert self._copy is not None, "a step is running"
+        (draft, ended, timer), self._head_start = self._head_start, None
+        timer.cancel()
+        ended.set()
+        if len(self._running) > 1 and draft in self._running:
+            self._copy.note([draft])
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether changes are looked for around each turn of a step's coroutine."""
+        return len(self._running) > 1 and self._copy is not None and self._copy.size <= WATCHED_PARTS_MAX
+
+    def note(self, draft: Draft, is_certain: bool = False) -> WorkingCopy:
+        """Look for changes on behalf of a running step. ``is_certain`` is whether it has made all that are new."""
+        assert self._copy is not None, "a step is running"
+        others = [] if is_certain else self._running if self._head_start is None else [self._head_start[0]]
+        self._copy.note([draft, *others])
+        return self._copy
+
+    def commit(self, draft: Draft, loan: Loan) -> Changes:
+        copy = self.note(draft)
+        changes = copy.commit(draft)
+        self._end(draft)
+        if changes and loan.is_open:
+            self._unapplied.add(loan)
+        return changes
+
+    def discard(self, draft: Draft, is_cancelled: bool) -> None:
+        if draft in self._running:
+            self._is_spoiled |= is_cancelled
+            self.note(draft).discard(draft)
+            self._end(draft)
+
+    def _end(self, draft: Draft) -> None:
+        self._running.remove(draft)
+        if self._head_start is not None and self._head_start[0] is draft:
+            self._end_head_start()
+
+
+class Loan:
+    """The use of a `Shared` object by one step, from the handler's side."""
+
+    def __init__(self, shared: Shared, name: str, step: str) -> None:
+        self._shared = shared
+        self._name = name
+        self._step = step
+        self.is_open = True
+        """Whether the handler still waits for the step."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.is_open = False
+        self._shared.release(self)
+
+    @asynccontextmanager
+    async def draft(self) -> AsyncGenerator[Draft]:
+        """In the step: provide the object for one execution, and undo the changes that it does not commit."""
+        draft, is_cancelled = await self._shared.begin(self), False
+        try:
+            yield draft
+        except asyncio.CancelledError:
+            is_cancelled = True
+            raise
+        finally:
+            self._shared.discard(draft, is_cancelled)
+
+    def apply(self, changes: Changes) -> None:
+        """Apply the step's record to the handler's object. Raises TerminalError."""
+        apply_changes(self._shared.value, changes, self._name, self._step)
+
+
+class Draft:
+    """The use of a `Shared` object by one execution of a step, which gets it as ``value``."""
+
+    def __init__(self, shared: Shared | None, loan: Loan, value: Any) -> None:
+        """``shared`` is None if the object has no data."""
+        self._shared = shared
+        self._loan = loan
+        self.value = value
+
+    async def watch(self, work: Awaitable[T]) -> T:
+        """Wrap the user's code, so that its changes are told from those of parallel steps."""
+        return await (work if self._shared is None else self._take_turns(self._shared, work.__await__()))
+
+    def commit(self) -> Changes:
+        """Return the record for `Loan.apply`, which must be encoded at once. Raises InvalidValue."""
+        return [] if self._shared is None else self._shared.commit(self, self._loan)
+
+    @coroutine
+    def _take_turns(self, shared: Shared, work: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+        error: BaseException | None = None
+        while True:
+            if is_watched := shared.is_watched:
+                shared.note(self)
+            try:
+                awaited = work.send(None) if error is None else work.throw(error)
+            except StopIteration as end:
+                return cast("T", end.value)
+            finally:
+                error = None
+                if is_watched:
+                    shared.note(self, is_certain=True)
+            try:
+                yield awaited
+            except BaseException as thrown:  # noqa: BLE001 - it is passed on
+                error = thrown
+
+
+def _roots(value: Any, opaque: tuple[type, ...]) -> list[Any]:
+    """Return the outermost parts. The object itself is one whatever its class, unless it is a client or the like."""
+    if is_data(type(value), opaque):
+        return parts_among([value], opaque)
+    is_plain = hasattr(value, "__dict__") and not (callable(value) or isinstance(value, opaque) or is_resource(value))
+    return [value] if is_plain and _is_python_class(value.__class__) else []
+
+
+def _is_python_class(kind: type[Any]) -> bool:
+    """Return whether the state of an instance is all in its attributes, unlike that of an enum or a C type."""
+    try:
+        object.__new__(kind)
+    except TypeError:
+        return False
+    return not issubclass(kind, Enum)

@@ -1,0 +1,207 @@
+"""The copy of a handler's object on which its steps work, and the edits in it that are not recorded yet.
+
+::
+
+    the handler's object ── refresh ──▶ working copy ── note ──▶ pending edits ── commit ──▶ a step's record
+             ▲                                ▲                       │ discard                    │
+             │                                └───────────────────────┘                            │
+             └───────────────────────────── the handler applies it ────────────────────────────────┘
+
+A *writer* is any object that stands for one execution of a step. The *committed* content of a part is what the
+handler's part will hold once it has applied all records so far, so the paths in a record refer to that content.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from pydantic import Secret, SecretBytes, SecretStr
+
+from holdfast import InvalidValue
+from holdfast.agents._changes import Change, Changes, differences, perform, target_of
+from holdfast.agents._data import (
+    Copier,
+    Snapshot,
+    batches,
+    content_of,
+    fill,
+    is_data,
+    is_resource,
+    parts_among,
+    values_in,
+)
+from holdfast.agents._values import encode
+
+
+@dataclass(eq=False, slots=True)
+class _Edit:
+    part: Any
+    change: Change
+    writers: set[object]
+    """Those that may have made it. The first of them that commits records it."""
+    is_committed: bool = False
+
+    def replaces(self, earlier: _Edit) -> bool:
+        if earlier.part is not self.part or self.change[0] in ("extend", "members"):
+            return False
+        return self.change[0] == "replace" or self.change[1] == earlier.change[1]
+
+
+class WorkingCopy:
+    """A deep copy of the data in an object. Only the event loop calls its methods, while threads may change `value`."""
+
+    def __init__(self, original: Any, roots: list[Any], opaque: tuple[type, ...]) -> None:
+        """``roots`` are the outermost parts of ``original``."""
+        self._original = original
+        self._opaque = opaque
+        self._copier = Copier(opaque)
+        self._originals, self._twins = Snapshot(), Snapshot()
+        self._sources: dict[int, Any] = {}  # the original of each twin
+        self._copy(roots)
+        self.value: Any = self._copier.twin_of(original)
+        self._pending: list[_Edit] = []
+        self._committed: dict[int, tuple[Any, Any]] = {}  # each part that steps have changed, and its content
+        self._added = Snapshot()  # the parts that steps have put in
+        self._adding_edits: dict[int, _Edit] = {}  # by the id of such a part
+
+    @property
+    def size(self) -> int:
+        """The number of parts."""
+        return len(self._twins.contents)
+
+    def refresh(self, is_idle: bool) -> None:
+        """Take over what has changed in the handler's object. Parts that steps have changed follow only if
+        ``is_idle``, which means that no step runs and no record is on its way."""
+        stale = self._originals.changed()
+        if is_idle:
+            stale += [self._sources[key] for key in self._committed if key in self._sources]
+            self._committed, self._added, self._adding_edits = {}, Snapshot(), {}
+        for part in stale:
+            twin = self._copier.twins[id(part)]
+            if id(twin) not in self._committed:
+                content = content_of(part)
+                self._originals.update(part, content)
+                self._copy(parts_among(values_in(content), self._opaque))
+                self._fill(twin, self._copier.content_of_twin(content))
+
+    def note(self, writers: Collection[object]) -> None:
+        """Find the changes since the last call, which one of ``writers`` has made."""
+        for snapshot in (self._added, self._twins):
+            for part in snapshot.changed():
+                before, after = snapshot.contents[id(part)], content_of(part)
+                adding = self._adding_edits.get(id(part))
+                if adding is not None and not adding.is_committed:  # Its value includes this change.
+                    adding.writers.update(writers)
+                    self._watch(list(values_in(after)), adding)
+                else:
+                    self._committed.setdefault(id(part), (part, before.copy()))
+                    for change in differences(before, after):
+                        self._pending.append(edit := _Edit(part, change, set(writers)))
+                        self._watch(change[2] if change[0] in ("extend", "replace") else [change[2]], edit)
+                snapshot.update(part, after)
+
+    def commit(self, writer: object) -> Changes:
+        """Return the record of a writer's edits. Raises InvalidValue if a value can't be recorded."""
+        own = [edit for edit in self._pending if writer in edit.writers]
+        if not own:
+            return []
+        paths = self._paths({id(edit.part) for edit in own})
+        # Inner parts come first, because a change of an outer one may move them.
+        placed = sorted((edit for edit in own if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
+        changes: list[Change] = []
+        for edit in placed:
+            operation, key, value = edit.change
+            change = [operation, [*paths[id(edit.part)], *key], value]
+            if self._is_recorded(edit):
+                changes.append(change)
+            else:
+                with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
+                    perform(target_of(self._original, change), change)
+        for edit in own:
+            edit.is_committed = True
+            self._perform(self._committed[id(edit.part)][1], edit)
+        later: list[_Edit] = []
+        for edit in reversed(self._pending[:]):
+            if edit.is_committed:
+                later.append(edit)
+            elif any(each.replaces(edit) for each in later):
+                edit.writers.clear()
+        self._pending = [edit for edit in self._pending if edit.writers and not edit.is_committed]
+        return [secrets.token_hex(8), *changes] if changes else []
+
+    def discard(self, writer: object) -> None:
+        """Undo the edits that only this writer can have made."""
+        for edit in self._pending:
+            edit.writers.discard(writer)
+        undone = {id(edit.part) for edit in self._pending if not edit.writers}
+        self._pending = [edit for edit in self._pending if edit.writers]
+        for key in undone:
+            part, committed = self._committed[key]
+            content = committed.copy()
+            for edit in self._pending:
+                if edit.part is part:
+                    self._perform(content, edit)
+            self._fill(part, content)
+
+    def _copy(self, roots: list[Any]) -> None:
+        for originals, twins in self._copier.copy_parts(roots):
+            self._originals.add(originals)
+            self._twins.add(twins)
+            self._sources.update(zip(map(id, twins.parts), originals.parts, strict=True))
+
+    def _fill(self, part: Any, content: Any) -> None:
+        fill(part, content)
+        self._snapshot_of(part).update(part, content)
+
+    def _snapshot_of(self, part: Any) -> Snapshot:
+        return self._twins if id(part) in self._twins.contents else self._added
+
+    def _watch(self, values: list[Any], edit: _Edit) -> None:
+        roots = [part for part in parts_among(values, self._opaque) if id(part) not in self._added.contents]
+        for batch in batches(roots, self._opaque, self._twins.contents):
+            self._added.add(batch)
+            self._adding_edits.update(dict.fromkeys(map(id, batch.parts), edit))
+
+    @staticmethod
+    def _perform(content: Any, edit: _Edit) -> None:
+        operation, key, value = edit.change
+        if operation == "set" and type(content) is list and key[0] >= len(content):
+            edit.change = ["extend", [], [value]]  # It replaces an item that a failed step has appended.
+        perform(content, edit.change)
+
+    def _paths(self, wanted: set[int]) -> dict[int, list[Any]]:
+        """Return the path to each of these parts that the committed contents still hold."""
+        paths: dict[int, list[Any]] = {id(self.value): []}
+        waiting, missing = deque([self.value]), wanted - {id(self.value)}
+        while waiting and missing:
+            owner = content = waiting.popleft()
+            if id(owner) in self._committed:
+                content = self._committed[id(owner)][1]
+            elif type(owner) is not tuple:
+                content = self._snapshot_of(owner).contents[id(owner)]
+            for key, each in content.items() if type(content) is dict else enumerate(content):
+                if type(content) is not set and is_data(type(each), self._opaque) and id(each) not in paths:
+                    paths[id(each)] = [*paths[id(owner)], key]
+                    missing.discard(id(each))
+                    waiting.append(each)
+        return paths
+
+    def _is_recorded(self, edit: _Edit) -> bool:
+        """Return False for a secret, a client or a cached value, which stay in the process. Raises InvalidValue."""
+        operation, key, value = edit.change
+        try:
+            encode(value)
+        except InvalidValue:
+            owner: Any = edit.part.__class__
+            is_cache = operation == "set" and isinstance(getattr(owner, str(key[0]), None), cached_property)
+            is_private = isinstance(value, Secret | SecretStr | SecretBytes) or is_resource(value)
+            if operation == "set" and (is_cache or is_private or not is_data(owner, self._opaque)):
+                return False
+            raise
+        return True

@@ -1,0 +1,53 @@
+"""The private names of Pydantic AI that the adapter needs. No other module uses one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pydantic_ai import _output
+from pydantic_ai._function_schema import FunctionSchema
+from pydantic_ai.agent import AbstractAgent, WrapperAgent
+
+Wrap = Callable[[Any], Any]
+
+
+def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap) -> AbstractAgent[Any, Any]:
+    """Return the agent, or a copy for one run whose output functions and validators are passed through ``wrap``.
+
+    Both have the user's ``function``. The first is used as ``call(arguments, ctx)``, the second as ``validate(output,
+    ctx)``. The public hooks around them can't change their run context. ``output_type`` is the run's own.
+    """
+    original: Any = agent
+    changed: dict[str, Any] = {}
+    if isinstance(agent, WrapperAgent):
+        if (inner := with_outputs(agent.wrapped, output_type, wrap)) is not agent.wrapped:
+            changed["wrapped"] = inner
+    elif hasattr(agent, "_output_validators"):
+        found: list[Any] = []
+        schema = original._prepare_output_schema(output_type)
+        schema = _rebuilt(schema, lambda each: found.append(each) or wrap(each), {})
+        if found or original._output_validators or output_type is not None:
+            changed["_output_validators"] = [wrap(each) for each in original._output_validators]
+            changed["_output_toolset"] = schema.toolset
+            changed["_prepare_output_schema"] = lambda _: schema
+    return _copied(agent, changed) if changed else agent
+
+
+def _rebuilt(value: Any, wrap: Wrap, copies: dict[int, Any]) -> Any:
+    """Copy an output schema with its processors, and wrap the functions in it."""
+    if isinstance(value, FunctionSchema):
+        return wrap(value)
+    if type(value) is dict and any(isinstance(each, _output.BaseOutputProcessor) for each in value.values()):
+        return {key: _rebuilt(each, wrap, copies) for key, each in value.items()}
+    if not isinstance(value, _output.OutputSchema | _output.BaseOutputProcessor | _output.OutputToolset):
+        return value
+    if id(value) not in copies:
+        copies[id(value)] = _copied(value, {name: _rebuilt(each, wrap, copies) for name, each in vars(value).items()})
+    return copies[id(value)]
+
+
+def _copied(value: Any, changed: dict[str, Any]) -> Any:
+    twin = object.__new__(value.__class__)
+    vars(twin).update(vars(value) | changed)
+    return twin

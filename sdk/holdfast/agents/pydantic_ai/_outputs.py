@@ -1,0 +1,124 @@
+"""Runs output functions and output validators as steps. Pydantic AI has no durable operation for them.
+
+A step's outcome is a dict. Journals contain it, so its keys must not change: ``result``, or ``same`` if that is the
+function's input, or ``retry`` or ``invalid`` for an error that the model gets; and ``deps`` and ``usage``.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from pydantic import ValidationError
+from pydantic_ai import ModelRetry, RunContext, RunUsage
+from pydantic_ai.durable_exec import JSON_CODEC
+from pydantic_ai.output import ToolOutput
+from pydantic_core import PydanticCustomError, from_json
+
+from holdfast import InvalidValue, TerminalError
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._values import decode, encode
+from holdfast.agents.pydantic_ai._failures import TOOL_ERRORS, prepared_failure
+from holdfast.agents.pydantic_ai._operations import StepBackend
+
+
+class StepOutput:
+    """Stands in for an output function or an output validator."""
+
+    def __init__(self, original: Any, backend: StepBackend) -> None:
+        self._original = original
+        self._backend = backend
+        self.name: str = getattr(original.function, "__name__", "output")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+    async def call(self, arguments: dict[str, Any], ctx: RunContext[Any]) -> Any:
+        is_named_by_tool = ctx.tool_name in self._backend.steps.options.get("tools", {})
+        option = ctx.tool_name if ctx.tool_name and is_named_by_tool else self.name
+        given = next(iter(arguments.values()), None)
+        return await _run(self._backend, self.name, option, ctx, given, partial(self._original.call, arguments))
+
+    async def validate(self, output: Any, ctx: RunContext[Any]) -> Any:
+        return await _run(self._backend, self.name, self.name, ctx, output, partial(self._original.validate, output))
+
+
+def output_tool_names(output_type: Any) -> Iterator[str]:
+    """Yield the names that the user has given to output tools."""
+    if isinstance(output_type, list | tuple):
+        for each in cast("Sequence[Any]", output_type):
+            yield from output_tool_names(each)
+    elif isinstance(output_type, ToolOutput) and output_type.name:
+        yield output_type.name
+
+
+async def _run(
+    backend: StepBackend,
+    name: str,
+    option: str,
+    ctx: RunContext[Any],
+    output: Any,
+    call: Callable[[RunContext[Any]], Awaitable[Any]],
+) -> Any:
+    """``option`` is the key of the step's options in ``tools``."""
+    with backend.deps(ctx).lend("deps", name) as loan:
+
+        async def execute() -> bytes:
+            before = copy.copy(ctx.usage)
+            async with loan.draft() as draft:
+                own = replace(ctx, deps=draft.value, usage=copy.copy(before))
+                outcome = await draft.watch(_outcome_of(call(own)))
+                if own.usage != before:
+                    outcome["usage"] = JSON_CODEC.dump(RunUsage, own.usage - before)
+                try:
+                    return _encoded(outcome | {"deps": draft.commit()}, output)
+                except InvalidValue as error:
+                    advice = f'if {name} has no effects, pass tools={{"{option}": {{"durable": False}}}} to durable'
+                    raise TerminalError(f"{name}: {error}; {advice}", code=FRAMEWORK_ERROR_CODE) from error
+
+        content = await backend.steps.callback(name, ctx.tool_call_id or "", execute, option, raises=TOOL_ERRORS)
+        if content is None:
+            return await call(ctx)
+        recorded: dict[str, Any] = decode(content)
+        loan.apply(recorded["deps"])
+    if "usage" in recorded:
+        ctx.usage.incr(JSON_CODEC.load(RunUsage, recorded["usage"]))
+    if "retry" in recorded:
+        raise ModelRetry(recorded["retry"])
+    if "invalid" in recorded:
+        raise _validation_error(*recorded["invalid"])
+    return recorded.get("result", output)
+
+
+async def _outcome_of(work: Awaitable[Any]) -> dict[str, Any]:
+    try:
+        return {"result": await work}
+    except ModelRetry as error:
+        return {"retry": error.message}
+    except ValidationError as error:
+        return {"invalid": [error.title, from_json(error.json(include_url=False, include_context=False))]}
+    except Exception as error:
+        if (failure := prepared_failure(error, is_model=False)) is error:
+            raise
+        raise failure from error
+
+
+def _encoded(outcome: dict[str, Any], output: Any) -> bytes:
+    """Raises InvalidValue. An input that is returned need not be recordable, because a replay parses it again."""
+    try:
+        return encode(outcome)
+    except InvalidValue:
+        if outcome.pop("result", outcome) is not output:
+            raise
+        return encode(outcome | {"same": True})
+
+
+def _validation_error(title: str, errors: list[Any]) -> ValidationError:
+    details: list[Any] = [
+        {"type": PydanticCustomError(each["type"], each["msg"]), "loc": tuple(each["loc"]), "input": each["input"]}
+        for each in errors
+    ]
+    return ValidationError.from_exception_data(title, details)

@@ -12,7 +12,17 @@ import pytest
 from fastmcp import FastMCP
 from openai import AsyncOpenAI
 from pydantic import BaseModel
-from pydantic_ai import Agent, DeferredToolResults, ModelRetry, RunContext, TextOutput, Tool, UsageLimits
+from pydantic_ai import (
+    Agent,
+    Choice,
+    Choices,
+    DeferredToolResults,
+    ModelRetry,
+    RunContext,
+    TextOutput,
+    Tool,
+    UsageLimits,
+)
 from pydantic_ai.capabilities import HandleDeferredToolCalls, ModelFallback, Toolset
 from pydantic_ai.exceptions import ModelAuthenticationError, ModelHTTPError, ModelRateLimitError, UsageLimitExceeded
 from pydantic_ai.mcp import MCPToolset
@@ -529,6 +539,19 @@ async def test_a_validator_alone_is_a_step_and_an_output_that_it_returns_need_no
         return output.city
 
     assert (await result_of(body), ran) == ("Rome", ["Rome"])
+
+
+async def test_the_action_of_a_choice_runs_once(provider):
+    ran = []
+    choices = Choices({"refund": Choice("Pay it back.", value=lambda: ran.append("refund") or "refunded")})
+    agent = durable(Agent(provider.calling([("final_result", {"response": "refund"})])))
+
+    async def body(ctx):
+        output = await asking(agent, output_type=choices)(ctx)
+        await ctx.sleep(1)
+        return output
+
+    assert (await result_of(body), ran) == ("refunded", ["refund"])
 
 
 @pytest.mark.parametrize("uses", ["context", "agent"])

@@ -44,7 +44,23 @@ def _rebuilt(value: Any, wrap: Wrap, copies: dict[int, Any]) -> Any:
         return value
     if id(value) not in copies:
         copies[id(value)] = _copied(value, {name: _rebuilt(each, wrap, copies) for name, each in vars(value).items()})
+        if any(map(callable, (getattr(value, "_choice_values", None) or {}).values())):
+            actions = wrap(_ChoiceActions(value))
+            copies[id(value)].call = lambda output, *, run_context, **_: actions.call(output, run_context)
     return copies[id(value)]
+
+
+class _ChoiceActions:
+    """Presents the callable values of a ``Choices`` type as one output function, named ``choose``."""
+
+    def __init__(self, processor: Any) -> None:
+        self._processor = processor
+        self.function = self.choose
+
+    async def choose(self, arguments: Any, ctx: Any) -> Any:
+        return await self._processor.call(arguments, run_context=ctx, wrap_validation_errors=False)
+
+    call = choose
 
 
 def _copied(value: Any, changed: dict[str, Any]) -> Any:

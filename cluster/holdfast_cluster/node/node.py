@@ -361,6 +361,7 @@ class Node:
         store = await asyncio.to_thread(
             LmdbStore.open, self._tables(partition), partition=partition, options=options, executor=self._store_thread
         )
+        store.check_space_later()
         write_back = WriteBackOptions(seconds=config.tables.checkpoint_interval_ms / 1000)
         self.processors[partition] = processor = PartitionProcessor(
             log.group(partition),

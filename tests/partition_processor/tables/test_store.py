@@ -533,7 +533,7 @@ async def test_the_file_is_compacted_after_a_large_deletion(tmp_path: Path) -> N
     assert digest(store) == digest(reference)
     await store.flush(index)
     await store.close()
-    assert "compact.mdb" not in os.listdir(tmp_path)
+    assert "compaction" not in os.listdir(tmp_path)
     reopened = LmdbStore.open(tmp_path, partition=0)
     assert (digest(reopened), reopened.durable_index) == (digest(reference), index)
     await reopened.close()

@@ -1,0 +1,176 @@
+"""A compaction: a copy of a partition's file without its free pages, which catches up with the file and replaces it.
+
+LMDB reuses free pages but never returns them. Copying a large file takes longer than write-backs can wait, so they go
+on meanwhile, and each also leaves its overlay in a file of the *backlog*, which is then written to the copy::
+
+    file    ── write-back ── write-back ── write-back ── write-back ─ (waits) ─┐ replaced
+    copy    ── copy ───────────────────────── catch up ─────────── catch up ───┘
+
+Only the last round of catching up holds write-backs back. Until the replacement, nothing depends on the copy or its
+backlog, so a crash merely leaves a directory that the next start deletes. `LmdbStore` decides when each step runs.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from holdfast_partition_processor.model.tables import ALL_TABLES
+from holdfast_partition_processor.tables.errors import StoreCorrupted, StoreError, StoreFull
+from holdfast_partition_processor.tables.overlay import TOMBSTONE, Overlay
+from holdfast_partition_processor.tables.row_format import ChecksumMismatch, check_value, encode_value
+from holdfast_partition_processor.tables.store_file import StoreFile
+
+LAST_ROUND_BACKLOG_MAX = 2
+ROUNDS_MAX = 10
+"""A round is the last if its backlog is this short, or if this many rounds have not made it so."""
+BLOCK_ROWS = 256
+"""Number of rows encoded or decoded in one call, during which the event loop can't get the GIL."""
+SPARE_BYTES = 128 * 1024 * 1024
+"""The disk space that a copy must leave free, for the segments of the WAL and for the backlog."""
+
+_TABLES = {table.name: table for table in ALL_TABLES}
+_LENGTH_BYTES = 8
+
+
+class _WriteBack(NamedTuple):
+    """An element of the backlog."""
+
+    path: Path
+    applied_index: int
+    time_ms: int
+
+
+class _Block(msgspec.Struct, array_like=True):
+    """Some changes of one table. ``rows`` is a list of group, sub and row, with None for a deleted row."""
+
+    table: str
+    dropped: list[bytes]
+    rows: msgspec.Raw
+
+
+class Compaction:
+    """One compaction of ``file``, which holds the state after ``applied_index`` and is not being written.
+
+    From then on, all writes must go through `write`. They may run in one thread while `step` runs in another.
+    """
+
+    def __init__(self, file: StoreFile, applied_index: int, map_bytes_initial: int) -> None:
+        """Raises StoreFull or OSError."""
+        self.failure: BaseException | None = None
+        """Once this is set, the copy must not replace the file."""
+        self.path = file.compaction_directory / file.path.name
+        self._file = file
+        self._map_bytes_initial = map_bytes_initial
+        self._copy: StoreFile | None = None
+        self._backlog: deque[_WriteBack] = deque()
+        self._file_index = applied_index
+        self._copy_index = 0
+        self._rounds = 0
+        needed = file.path.stat().st_size - file.unused_bytes() + SPARE_BYTES
+        if shutil.disk_usage(file.path.parent).free < needed:
+            raise StoreFull(f"the copy needs {needed >> 20} MiB of free disk space")
+        self.path.parent.mkdir(exist_ok=True)
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether the first step, the only one that reads the file, has succeeded."""
+        return self._copy is not None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the copy durably holds what the file does. It is valid while neither a step nor a write runs."""
+        return self.has_copy and not self._backlog and self.failure is None
+
+    @property
+    def is_last_round(self) -> bool:
+        """Whether write-backs should wait for the next step."""
+        return self.has_copy and (len(self._backlog) <= LAST_ROUND_BACKLOG_MAX or self._rounds >= ROUNDS_MAX)
+
+    def write(self, overlay: Overlay, applied_index: int, time_ms: int) -> None:
+        """Do `StoreFile.write`, and add the overlay to the backlog. If only the latter fails, `failure` is set."""
+        self._file.write(overlay, applied_index, time_ms)
+        before, self._file_index = self._file_index, applied_index
+        if self.failure is not None or (applied_index == before and overlay.is_empty()):
+            return
+        if applied_index == before:  # Only the index tells whether the copy was taken before or after a write-back.
+            self.failure = StoreError("the tables were changed outside the log")
+            return
+        path = self.path.with_name(f"{applied_index}.changes")
+        try:
+            _save(overlay, path)
+        except OSError as error:
+            self.failure = error
+        else:
+            self._backlog.append(_WriteBack(path, applied_index, time_ms))
+
+    def step(self) -> None:
+        """Copy the file, or write the present backlog to the copy. Raises StoreError, OSError or LMDB's errors."""
+        if self._copy is None:
+            self._copy_index = self._file.copy(self.path)
+            self._copy = StoreFile.open(self.path.parent, self._file.partition, self._map_bytes_initial, sync=False)
+        else:
+            self._rounds += 1
+            for _ in range(len(self._backlog)):
+                self._replay(self._copy, self._backlog.popleft())
+        self._copy.sync()
+
+    def _replay(self, copy: StoreFile, written: _WriteBack) -> None:
+        if written.applied_index > self._copy_index:
+            copy.write_alone(_load(written.path), written.applied_index, written.time_ms)
+            self._copy_index = written.applied_index
+        written.path.unlink()
+
+    def close(self) -> None:
+        """Close the copy, so that it can replace the file or be deleted. No step may be running."""
+        if self._copy is not None:
+            self._copy.close()
+
+
+def _save(overlay: Overlay, path: Path) -> None:
+    """Write an overlay as blocks, each with its length and checksum."""
+    with path.open("wb") as file:
+        for block in _blocks(overlay):
+            value = encode_value(path.name.encode(), msgspec.msgpack.encode(block))
+            file.writelines((len(value).to_bytes(_LENGTH_BYTES, "big"), value))
+        file.write(bytes(_LENGTH_BYTES))  # Without this mark, a file that lacks its last blocks would be valid.
+
+
+def _blocks(overlay: Overlay) -> Iterator[_Block]:
+    for name, groups, dropped in overlay.changes():
+        yield _Block(name, list(dropped), msgspec.Raw(msgspec.msgpack.encode([])))
+        changes = (
+            (group, sub, None if row is TOMBSTONE else row)
+            for group, rows in groups.items()
+            for sub, row in rows.items()
+        )
+        while some := list(islice(changes, BLOCK_ROWS)):
+            yield _Block(name, [], msgspec.Raw(msgspec.msgpack.encode(some)))
+
+
+def _load(path: Path) -> Overlay:
+    """Read the overlay that `_save` wrote. Raises StoreCorrupted or OSError."""
+    overlay, content, position = Overlay(tuple(_TABLES), b""), path.read_bytes(), 0
+    while content[position : position + _LENGTH_BYTES + 1] != bytes(_LENGTH_BYTES):
+        start = position + _LENGTH_BYTES
+        position = start + int.from_bytes(content[position:start], "big")
+        try:
+            block = msgspec.msgpack.decode(check_value(path.name.encode(), content[start:position]), type=_Block)
+        except ChecksumMismatch:
+            raise StoreCorrupted(str(path), "checksum mismatch") from None
+        table = _TABLES[block.table]
+        for group in block.dropped:
+            overlay.delete_group(table, group)
+        row_type: Any = table.row
+        for group, sub, row in msgspec.msgpack.decode(block.rows, type=list[tuple[bytes, bytes, row_type | None]]):
+            if row is None:
+                overlay.delete(table, group, sub)
+            else:
+                overlay.put(table, group, sub, row)
+    return overlay

@@ -13,8 +13,11 @@ All systems are up at once and get each workload in turn, for several rounds, so
 them alike. Figures are medians of the rounds, and ratios are medians of the ratios within each round. Before the
 rounds, all systems must give the same answer to the same request.
 
-Restate runs with its default settings: each answer is on the disk. It is no part of Holdfast; where it is not
-installed, Holdfast is measured alone.
+The CPU of a run includes its purge: the systems retain runs for as long as a workload's rounds take, and then delete
+them. That wait takes over a minute for each workload, and three on three nodes; `--no-purge` leaves it out.
+
+Restate runs with its default settings, but for those of the purge: each answer is on the disk. It is no part of
+Holdfast; where it is not installed, Holdfast is measured alone.
 """
 
 from __future__ import annotations
@@ -23,13 +26,14 @@ import argparse
 import asyncio
 import itertools
 import json
+import math
 import os
 import shutil
 import statistics
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +41,7 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness import profile, purge
 from benchmarks.harness.approval_desk import Desk, exchange
 from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.workloads import (
@@ -59,8 +64,25 @@ REST_SECONDS = 1.2
 """Time after each round for what the system writes behind."""
 COLUMNS = {
     "calls_per_s": "runs/s", "p50_ms": "p50 ms", "p99_ms": "p99 ms", "node_cpu_us": "node us", "app_cpu_us": "app us",
-    "cpu_us": "CPU us", "times_by_cpu": "by CPU", "times_by_rate": "by runs/s",
+    "purge_cpu_us": "purge us", "cpu_us": "CPU us", "times_by_cpu": "by CPU", "times_without_purge": "no purge",
+    "times_by_rate": "by runs/s",
 }  # fmt: skip
+PURGE_COLUMNS = ("purge_cpu_us", "times_without_purge")
+LAST_RUN_SECONDS = 2.0
+"""The time that is planned for the runs that are in flight when a round ends."""
+
+
+@dataclass
+class Rounds:
+    """The measurements of one workload on one system."""
+
+    rows: list[Row] = field(default_factory=list)
+    warm_up_runs: int = 0
+    purge_cpu_us: float = 0.0
+
+    @property
+    def runs(self) -> int:
+        return self.warm_up_runs + sum(row.calls for row in self.rows)
 
 
 @contextmanager
@@ -76,13 +98,14 @@ def starter(system: str, options: argparse.Namespace, directory: Path) -> Abstra
     peers = options.peers.expanduser()
     directory.mkdir(parents=True)
     if system == "holdfast":
-        return holdfast(directory, options.nodes)
+        return holdfast(directory, options.nodes, is_profiled=options.profile)
     if system in options.also:
         return holdfast(directory, options.nodes, Path(system).absolute() / "bin" / "python")
     if system.startswith("holdfast+"):
         app = sdk_app(peers, system.removeprefix("holdfast+"), processes.free_ports(1), directory)
         return None if app is None else holdfast(directory, options.nodes, restate_app=app)
-    peer = Restate(peers, system.removeprefix("restate-"), options.nodes, directory)
+    settings = {"RESTATE_WORKER__CLEANUP_INTERVAL": f"{purge.SCAN_SECONDS}s"} if options.purge else {}
+    peer = Restate(peers, system.removeprefix("restate-"), options.nodes, directory, settings)
     if not peer.is_installed:
         return None
     print(f"{system}: {peer.version}", file=sys.stderr)
@@ -97,61 +120,104 @@ async def answer_of(running: Running, request: bytes) -> object:
         writer.close()
 
 
+async def check_answers(up: dict[str, Running], name: str, desk: Desk) -> None:
+    """Raise LoadFailed unless all systems give the same answer to one request of the workload."""
+    request, answers = next(http_requests(ALL[name])), []
+    for running in up.values():
+        async with desk.resolving_at(running.ports[0]):
+            answers.append(await answer_of(running, request))
+    if any(answer != answers[0] for answer in answers):
+        raise LoadFailed(f"{name}: the answers differ: {answers!r:.1000}")
+
+
+def retention_seconds(systems: int, options: argparse.Namespace) -> int:
+    """Return a retention that outlasts the rounds of one workload."""
+    pauses = (options.rounds + 1) * (LAST_RUN_SECONDS + REST_SECONDS)
+    planned = math.ceil(systems * (options.warm_up + options.rounds * options.seconds + pauses))
+    return max(planned, purge.CLUSTER_RETENTION_SECONDS_MIN if options.nodes > 1 else 0)
+
+
 async def compare(
     up: dict[str, Running], name: str, in_flight: int, desk: Desk, options: argparse.Namespace
-) -> dict[str, list[Row]]:
+) -> dict[str, Rounds]:
     """Return the rounds of each system."""
+    retention = retention_seconds(len(up), options)
     if name in PROGRAMS:
         up = {system: running for system, running in up.items() if not system.endswith("python")}
-        request, answers = next(http_requests(ALL[name])), []
-        for running in up.values():
-            async with desk.resolving_at(running.ports[0]):
-                answers.append(await answer_of(running, request))
-        if any(answer != answers[0] for answer in answers):
-            raise LoadFailed(f"{name}: the answers differ: {answers!r:.1000}")
-    rounds: dict[str, list[Row]] = {system: [] for system in up}
-    for number, system in itertools.product(range(options.rounds), up):
-        timing = {"warm_up": 0 if number else options.warm_up, "seconds": options.seconds, "rest": REST_SECONDS}
+    kept: dict[str, int] = {}
+    if options.purge:
+        for system, running in up.items():
+            purge.set_retention(running, retention)
+            kept[system] = purge.count_invocations(running)
+        await asyncio.sleep(REST_SECONDS)  # The other nodes learn of the new retention.
+    if name in PROGRAMS:
+        await check_answers(up, name, desk)
+
+    async def load(system: str, seconds: float) -> Row:
         async with desk.resolving_at(up[system].ports[0]):
-            rounds[system].append(await measure(up[system], name, "http", in_flight, **timing))
-    return rounds
+            return await measure(up[system], name, "http", in_flight, warm_up=0, seconds=seconds, rest=REST_SECONDS)
+
+    results = {system: Rounds() for system in up}
+    for number, system in itertools.product(range(options.rounds), up):
+        if options.warm_up and not number:
+            results[system].warm_up_runs = (await load(system, options.warm_up)).calls
+        results[system].rows.append(await load(system, options.seconds))
+    if options.purge:
+        used = await asyncio.gather(*[purge.measure(system, up[system], retention, kept[system]) for system in up])
+        for rounds, seconds in zip(results.values(), used, strict=True):
+            rounds.purge_cpu_us = seconds / rounds.runs * 1e6
+    return results
 
 
-def summary(rows: list[Row], first: list[Row]) -> dict[str, Any]:
-    """Return the medians of ``rows``, and how many times better than them the system of ``first`` is."""
-    rounds = [
+def summary(rounds: Rounds, first: Rounds) -> dict[str, Any]:
+    """Return the medians of ``rounds``, and how many times better than them the system of ``first`` is."""
+    rows = [
         {
             **asdict(row),
-            "cpu_us": cpu_us(row),
-            "times_by_cpu": cpu_us(row) / cpu_us(other),
+            "purge_cpu_us": rounds.purge_cpu_us,
+            "cpu_us": cpu_us(row) + rounds.purge_cpu_us,
+            "times_by_cpu": (cpu_us(row) + rounds.purge_cpu_us) / (cpu_us(other) + first.purge_cpu_us),
+            "times_without_purge": cpu_us(row) / cpu_us(other),
             "times_by_rate": other.calls_per_s / row.calls_per_s,
         }
-        for row, other in zip(rows, first, strict=True)
+        for row, other in zip(rounds.rows, first.rows, strict=True)
     ]
-    figures = [name for name, value in rounds[0].items() if isinstance(value, float)]
-    return rounds[0] | {name: round(statistics.median(each[name] for each in rounds), 3) for name in figures}
+    figures = [name for name, value in rows[0].items() if isinstance(value, float)]
+    return rows[0] | {name: round(statistics.median(each[name] for each in rows), 3) for name in figures}
 
 
 def cpu_us(row: Row) -> float:
     return row.node_cpu_us + row.app_cpu_us
 
 
-async def run(up: dict[str, Running], desk: Desk, options: argparse.Namespace) -> None:
+def print_rows(results: dict[str, Rounds], width: int, options: argparse.Namespace) -> None:
+    for system, rounds in results.items():
+        row = summary(rounds, next(iter(results.values())))
+        if not options.purge:
+            row = {name: value for name, value in row.items() if name not in PURGE_COLUMNS}
+        cells = " ".join(f"{row[name]:10,.{2 if row[name] < 100 else 0}f}" for name in COLUMNS if name in row)
+        line = f"{row['workload']:11}{row['in_flight']:9} {system:{width}} {cells}"
+        print(json.dumps({"system": system, **row}) if options.json else line, flush=True)
+
+
+async def run(up: dict[str, Running], directories: dict[str, Path], desk: Desk, options: argparse.Namespace) -> None:
     width = max(map(len, up))
     if not options.json:
+        titles = [f"{title:>10}" for name, title in COLUMNS.items() if options.purge or name not in PURGE_COLUMNS]
         print(f"CPU is in microseconds per run. The last columns say how many times better {next(iter(up))} is.")
-        print(f"{'workload':11}in flight {'':{width}}", *[f"{title:>10}" for title in COLUMNS.values()])
+        print(f"{'workload':11}in flight {'':{width}}", *titles)
     with closing(await desk.listen()):
         for name in options.workloads:
             workload = ALL[name]
             usual = (workload if isinstance(workload, Workload) else workload[0]).in_flight
             for in_flight in options.in_flight or [usual]:
-                rounds = await compare(up, name, in_flight, desk, options)
-                for system, rows in rounds.items():
-                    row = summary(rows, next(iter(rounds.values())))
-                    cells = " ".join(f"{row[column]:10,.{2 if row[column] < 100 else 0}f}" for column in COLUMNS)
-                    line = f"{name:11}{in_flight:9} {system:{width}} {cells}"
-                    print(json.dumps({"system": system, **row}) if options.json else line, flush=True)
+                if options.profile:
+                    profile.start(up["holdfast"].node_pids)
+                results = await compare(up, name, in_flight, desk, options)
+                print_rows(results, width, options)
+                if options.profile:
+                    sampled = await profile.stop(up["holdfast"].node_pids, directories["holdfast"])
+                    print(*profile.lines(sampled, results["holdfast"].runs), sep="\n", file=sys.stderr)
 
 
 def arguments() -> argparse.Namespace:
@@ -165,9 +231,14 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=4.0, help="for how long a round starts new runs (4)")
     parser.add_argument("--warm-up", type=float, default=2.0, help="the same for a first round that is ignored (2)")
     parser.add_argument("--in-flight", type=int, nargs="+", metavar="N", help="instead of each workload's own number")
+    parser.add_argument("--no-purge", dest="purge", action="store_false", help="keep the default retention of a day")
+    parser.add_argument("--profile", action="store_true", help="print where Holdfast's nodes spend their CPU")
     names = [name for name in ALL if name not in LIMITED]
     parser.add_argument("--workloads", nargs="+", choices=names, default=[*PROGRAMS, "greet", "steps3"])
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.profile and "holdfast" not in options.systems:
+        parser.error("--profile needs holdfast among --systems")
+    return options
 
 
 def main() -> int:
@@ -177,15 +248,17 @@ def main() -> int:
     try:
         with ExitStack() as stack:
             up: dict[str, Running] = {}
+            directories: dict[str, Path] = {}
             for number, system in enumerate([*options.systems, *options.also]):
-                started = starter(system, options, directory / f"{number}-{Path(system).name.strip('.')}")
+                directories[system] = directory / f"{number}-{Path(system).name.strip('.')}"
+                started = starter(system, options, directories[system])
                 if started is None:
                     print(INSTALL.format(options.peers), file=sys.stderr)
                 else:
                     up[system] = stack.enter_context(started)
             if up:
-                uvloop.run(run(up, desk, options))
-    except (LoadFailed, RuntimeError, TimeoutError) as error:
+                uvloop.run(run(up, directories, desk, options))
+    except (LoadFailed, RuntimeError, OSError) as error:
         print(f"failed: {error!r}\nlogs: {directory}", file=sys.stderr)
         return 1
     shutil.rmtree(directory)

@@ -1,18 +1,15 @@
-"""Reads the CPU and memory usage of a process from /proc (Linux only)."""
+"""Reads the CPU and memory usage of a process (Linux only)."""
 
 from __future__ import annotations
 
-import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
-_TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
-
 
 def cpu_seconds(pid: int) -> float:
-    """Return the user and system time of all threads. The kernel counts in ticks, usually of 10 ms."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) * _TICK_SECONDS
+    """Return the user and system time of all threads. /proc has it only in ticks of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)  # The clock that `clock_getcpuclockid` returns, which Python lacks.
 
 
 def children(pid: int) -> list[int]:

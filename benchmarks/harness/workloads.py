@@ -17,6 +17,7 @@ from pathlib import Path
 
 import grpc
 
+from benchmarks.harness import profile
 from benchmarks.harness.load import ConnectingLoad, GrpcLoad, HttpLoad, LoadFailed, Samples
 from benchmarks.harness.process_usage import children, cpu_seconds, resident_mib
 from examples.demo.cluster import Cluster, Machine
@@ -115,6 +116,10 @@ class Running:
     node_pids: Sequence[int]
     app_pid: int
 
+    @property
+    def admin_port(self) -> int:
+        return self.ports[0] + 2
+
 
 @contextmanager
 def holdfast(
@@ -123,11 +128,16 @@ def holdfast(
     python: Path = Path(sys.executable),
     restate_app: Process | None = None,
     processes: int = 1,
+    is_profiled: bool = False,
 ) -> Iterator[Running]:
     """Start the Holdfast that is installed for ``python``, with logs in ``directory``. The app is ours, or one in
-    an SDK of Restate, whose last argument is its port."""
+    an SDK of Restate, whose last argument is its port. For ``is_profiled``, see `profile`."""
     settings = [f"node.processes={processes}", f"node.partitions={max(4, processes)}"] if processes > 1 else []
-    cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))] * nodes, settings=settings)
+    machines = [Machine(program=(str(python.with_name("holdfast")),))] * nodes
+    if is_profiled:
+        program = (str(python), "-m", "benchmarks.systems.profiled_node")
+        machines = [Machine(program=(*program, str(profile.file_of(directory, node)))) for node in range(nodes)]
+    cluster = Cluster(directory, machines, settings=settings)
     if restate_app is None:
         address = f"127.0.0.1:{free_ports(1)}"
         app = Process(

@@ -156,7 +156,7 @@ def test_failover_prints_its_row() -> None:
 
 def test_peers_explains_how_to_install_the_other_systems(tmp_path: Path) -> None:
     (row,), stderr = run_benchmark(
-        f"peers --peers {tmp_path} --workloads greet --seconds 0.3 --warm-up 0.1 --in-flight 1"
+        f"peers --peers {tmp_path} --workloads greet --seconds 0.3 --warm-up 0.1 --in-flight 1 --no-purge"
     )
     assert set(row) == {"system", "cpu_us", "times_by_cpu", "times_by_rate", *KEYS}
     assert row["system"] == "holdfast"
@@ -165,12 +165,19 @@ def test_peers_explains_how_to_install_the_other_systems(tmp_path: Path) -> None
 
 def test_peers_runs_each_program_and_compares_with_another_environment() -> None:
     programs = ["checkout", "agent", "agentflow", "fanout", "approval", "hot", "large"]
-    options = f"--systems holdfast --also {sys.prefix} --rounds 1 --seconds 0.3 --warm-up 0 --in-flight 4"
+    options = f"--systems holdfast --also {sys.prefix} --rounds 1 --seconds 0.3 --warm-up 0 --in-flight 4 --no-purge"
     rows, _ = run_benchmark(f"peers {options} --workloads {' '.join(programs)}")
     assert [row["workload"] for row in rows[::2]] == programs
     for ours, other in zip(rows[::2], rows[1::2], strict=True):
         assert (ours["system"], other["system"]) == ("holdfast", sys.prefix)
         assert other["times_by_cpu"] == pytest.approx(other["cpu_us"] / ours["cpu_us"], abs=0.001)
+
+
+def test_peers_adds_the_purge_to_the_cpu_and_prints_a_profile() -> None:
+    options = "--systems holdfast --workloads checkout --rounds 1 --seconds 1 --warm-up 0 --profile"
+    (row,), stderr = run_benchmark(f"peers {options}")
+    assert row["cpu_us"] == pytest.approx(row["node_cpu_us"] + row["app_cpu_us"] + row["purge_cpu_us"], abs=0.01)
+    assert "StateMachine.apply" in stderr
 
 
 def test_backup_prints_its_rows() -> None:

@@ -40,6 +40,12 @@ SECONDS = 2.0
 STALL_SECONDS_MAX = 4 * outbox.REPORT_SECONDS
 
 
+@pytest.fixture(autouse=True)
+def frequent_reports(monkeypatch):
+    """Each report of an outbox is a dependency between two logs, so more of them test more cuts."""
+    monkeypatch.setattr(outbox, "REPORT_PAUSE_SECONDS", 0)
+
+
 def transfer(rng, number):
     """Transfer ``number`` moves 2**number, so the balances show how often each side of it was applied."""
     source, target = rng.sample(ACCOUNTS, 2)

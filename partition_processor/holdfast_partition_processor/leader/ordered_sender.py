@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Protocol
 
 from holdfast_log.types import LogError
@@ -61,6 +62,8 @@ class OrderedSender:
         self.acknowledged = 0
         """The number of the last message that the target's log has together with all earlier ones; 0 before the first.
         It is never a number in a gap, which belongs to a message for another target."""
+        self.durable_bytes = 0
+        """The size of all messages that the target's log has taken; it stays 0 without ``bytes_max``."""
         self._target = target
         self._courier = courier
         self._read_backlog = read_backlog
@@ -116,7 +119,7 @@ class OrderedSender:
         self._last_sent = sequence
         self._in_flight_bytes += size
         try:
-            self._courier(self._target, ingest, lambda: self._durable(epoch, sequence), lambda: self._failed(epoch))
+            self._courier(self._target, ingest, partial(self._durable, epoch, sequence), partial(self._failed, epoch))
         except LogError:
             self._failed(epoch)
         return epoch == self._epoch
@@ -124,7 +127,9 @@ class OrderedSender:
     def _durable(self, epoch: int, sequence: int) -> None:
         if epoch != self._epoch:
             return
-        self._in_flight_bytes -= self._in_flight.pop(sequence)[1]
+        size = self._in_flight.pop(sequence)[1]
+        self._in_flight_bytes -= size
+        self.durable_bytes += size
         self._retry_seconds = RETRY_SECONDS_MIN
         self._window = min(2 * self._window, self._window_max)
         self.acknowledged = next(iter(self._in_flight.values()))[0] if self._in_flight else self._last_sent

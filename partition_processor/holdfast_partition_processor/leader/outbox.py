@@ -23,6 +23,11 @@ IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
 """Both limits apply to each target partition separately."""
 REPORT_SECONDS = 0.05
 """How long acknowledged rows wait for their deletion, so that one command deletes many."""
+REPORT_PAUSE_SECONDS = 0.25
+"""The time between two reports under load. Each costs every replica as much as a whole call, however few rows it
+deletes. After a longer pause, more of the rows would be written to the tables' file before they are deleted."""
+UNREPORTED_BYTES_MAX = 256 * 1024
+"""Acknowledged rows of this size end the pause, because they cost more to write than to delete."""
 
 
 class Outbox:
@@ -44,6 +49,8 @@ class Outbox:
         self._loop = asyncio.get_running_loop()
         self._senders: dict[int, OrderedSender] = {}
         self._reported: dict[int, int] = {}  # By target, the sequence number of the last OutboxShipped.
+        self._reported_bytes = 0  # The senders' `durable_bytes` at the last report.
+        self._pause_ends_at = 0.0  # In the event loop's time.
         self._report_timer: asyncio.TimerHandle | None = None
         self._closed = False
 
@@ -92,8 +99,12 @@ class Outbox:
             self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
 
     def _report(self) -> None:
-        """Propose `OutboxShipped` for each target that has acknowledged further messages."""
-        self._report_timer = None
+        """Propose `OutboxShipped` for each target that has acknowledged further messages, unless it is too soon."""
+        now, durable_bytes = self._loop.time(), sum(sender.durable_bytes for sender in self._senders.values())
+        if now < self._pause_ends_at and durable_bytes - self._reported_bytes < UNREPORTED_BYTES_MAX:
+            self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
+            return
+        self._report_timer, self._reported_bytes, self._pause_ends_at = None, durable_bytes, now + REPORT_PAUSE_SECONDS
         try:
             for target, sender in sorted(self._senders.items()):
                 if sender.acknowledged > self._reported.get(target, 0):

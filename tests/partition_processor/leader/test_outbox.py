@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from holdfast_log.types import NotLeader
+from holdfast_partition_processor.leader import outbox
 from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, Outbox
-from holdfast_partition_processor.model.command import HandlerType, Invoke, Kill, OutboxShipped, Target
+from holdfast_partition_processor.model.command import HandlerType, Invoke, Kill, NotifySignal, OutboxShipped, Target
 from holdfast_partition_processor.model.tables import OUTBOX
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.partition_processor.leader.test_ordered_sender import FakeTarget
@@ -76,6 +79,33 @@ async def test_rows_are_deleted_lazily_and_only_when_the_target_has_them() -> No
     await until(lambda: bool(f.shipped))
     assert f.shipped == [OutboxShipped(TARGET, 3)]
     assert f.left() == 2
+
+
+async def test_after_a_report_only_large_rows_are_deleted_before_the_pause_ends(monkeypatch) -> None:
+    monkeypatch.setattr(outbox, "REPORT_PAUSE_SECONDS", 3_600)
+    monkeypatch.setattr(outbox, "REPORT_SECONDS", 0)
+    f = Fixture()
+
+    async def deliver(size: int) -> list[int]:
+        """Ship a message, let the report's timer fire, and return the numbers of all reports so far."""
+        f.put()
+        f.outbox.ship(TARGET, f.sequence, NotifySignal(b"x" * 24, bytes(size)))
+        f.target.commit()
+        await asyncio.sleep(0.01)  # Timers fire in the order of their due times.
+        return [report.sequence for report in f.shipped]
+
+    assert await deliver(10) == [1]
+    assert await deliver(10) == await deliver(outbox.UNREPORTED_BYTES_MAX // 2) == [1]
+    assert await deliver(outbox.UNREPORTED_BYTES_MAX // 2) == [1, 4]
+    assert await deliver(10) == [1, 4]
+
+
+async def test_rows_that_are_acknowledged_during_the_pause_are_deleted_without_further_traffic() -> None:
+    f = Fixture()
+    for _ in range(2):
+        f.ship()
+        f.target.commit()
+        await until(lambda: not f.left())
 
 
 async def test_rows_beyond_the_window_follow_from_the_table() -> None:

@@ -21,8 +21,15 @@ from holdfast_partition_processor.invoker.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS
 from holdfast_partition_processor.machine.invocation.suspension import TooDeep
-from holdfast_partition_processor.machine.journal.validation import PARSERS, RULES, validate
-from holdfast_partition_processor.model.command import HandlerType, ParsedFrame, Pause, ResolvedCall, StoredFrame
+from holdfast_partition_processor.machine.journal.validation import (
+    PARSERS,
+    RECURRING,
+    RECURRING_BYTES_MAX,
+    RULES,
+    parse_recurring,
+    validate,
+)
+from holdfast_partition_processor.model.command import ParsedFrame, Pause, ResolvedCall, StoredFrame
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Invocation, Suspicion
 from holdfast_partition_processor.model.release import KEPT_CALLS_FORMAT
@@ -43,19 +50,11 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
 BAD_CALL, UNKNOWN_TARGET = 400, 404
-_STORED_IN_SESSIONS = frozenset(map(int, (*RULES, *PARSERS)))
 _LISTS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST)))
-_STORED_FOR_RESTATE = frozenset(code for code in _STORED_IN_SESSIONS if code < M.SIGNAL) - _LISTS
 _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
-_COMMANDS = frozenset(filter(is_command, _STORED_IN_SESSIONS))
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
 _RUN_COMPLETION = int(M.RUN_COMPLETION)
-_RECURRING = frozenset({int(M.END), int(M.SET_STATE)})
-"""Frames that many invocations send with the same body, such as a change of their status."""
-"""The End that all invocations send. It is shared, so its message must not be changed."""
-RECURRING_BYTES_MAX = 128
-"""Largest frame of `_RECURRING`, or AwaitingOn frame, whose parsed form is cached."""
 AWAITED_MAX = 1_000
 """Most AwaitingOn frames in a row, without other activity. More would only waste the node's time."""
 AWAITED_BYTES_MAX = 16 * 1024
@@ -149,24 +148,25 @@ class FrameReader(msgspec.Struct, eq=False):
         """Parse and validate all frames of a flush. If one is invalid, raise FrameRefused, and none is stored."""
         received = Received()
         handler = self.invocation.target.type
-        storable = _STORED_FOR_RESTATE if self.protocol else _STORED_IN_SESSIONS
+        kinds = _KINDS_FOR_RESTATE if self.protocol else _KINDS_IN_SESSIONS
         frame: ParsedFrame | None
         try:
             for code, flags, body in split_frames(data):
                 if received.ended:
                     raise self._refused(received, code, f"message type 0x{code:04x} after the end of the attempt")
-                if code not in storable:
+                if (kind := kinds.get(code)) is None:
                     self._read_control(received, code, body)
                     continue
-                if code in _RECURRING and len(body) <= RECURRING_BYTES_MAX:
-                    frame = _parse_recurring(code, body, handler)
+                recurs, reader, counts_as_command = kind
+                if recurs and len(body) <= RECURRING_BYTES_MAX:
+                    frame = parse_recurring(code, body, handler)
                 else:
                     frame = ParsedFrame(code, body, None, validate(code, body, handler))
-                if code in _READERS and (frame := _READERS[code](self, received, frame, flags)) is None:
+                if reader is not None and (frame := reader(self, received, frame, flags)) is None:
                     received.control_bytes += HEADER_BYTES + len(body)
                     continue
                 received.stored.append(frame)
-                if code in _COMMANDS:
+                if counts_as_command:
                     if flags & REQUESTED_ACK:
                         ack = pb.CommandAckMessage(command_index=self.commands + received.commands)
                         received.acks.append(encode_frame(M.COMMAND_ACK, ack.SerializeToString()))
@@ -183,7 +183,7 @@ class FrameReader(msgspec.Struct, eq=False):
         except DecodeError as error:
             raise FrameRefused(PROTOCOL_VIOLATION, f"the endpoint sent an undecodable message: {error}") from error
         self.commands += received.commands
-        if received.stored or received.logged:
+        if self._awaiting_frames and (received.stored or received.logged):
             self._awaiting_frames = 0
         return received
 
@@ -422,12 +422,6 @@ def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:
 
 
 @lru_cache(maxsize=1_024)
-def _parse_recurring(code: int, body: bytes, handler: HandlerType) -> ParsedFrame:
-    """Parse a frame of `_RECURRING`. The result is shared, so it must not be changed. Raises InvalidFrame."""
-    return ParsedFrame(code, body, None, validate(code, body, handler))
-
-
-@lru_cache(maxsize=1_024)
 def _acknowledgement(step: int) -> bytes:
     return encode_frame(_ACK, pb.Notification(completion_id=step).SerializeToString())  # Both have it in field 1.
 
@@ -463,3 +457,8 @@ _READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | No
     M.SUSPENSION: FrameReader._read_suspension,
     M.CHECKPOINT: FrameReader._read_checkpoint,
 }
+_KINDS_IN_SESSIONS = {
+    int(code): (code in RECURRING, _READERS.get(code), is_command(code)) for code in (*RULES, *PARSERS)
+}
+"""For each type of frame that is stored: whether it recurs, its reader, and whether it is a command."""
+_KINDS_FOR_RESTATE = {code: kind for code, kind in _KINDS_IN_SESSIONS.items() if code < _SIGNAL and code not in _LISTS}

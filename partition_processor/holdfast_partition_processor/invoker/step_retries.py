@@ -48,6 +48,8 @@ SLEEP_MS_MAX = 5_000
 """Back-offs follow the partition's clock, which may jump, so it is read at least this often."""
 STOPPED_POLL_MS = 1_000
 """Interval at which the rules are read again for a retry that a limit of 0 holds back."""
+_STEP_REPORT, _RUN = int(MessageType.STEP_REPORT), int(MessageType.RUN)
+_PROPOSAL, _SUSPENSION = int(MessageType.PROPOSE_RUN_COMPLETION), int(MessageType.SUSPENSION)
 
 
 class RetryOwner(Protocol):
@@ -97,17 +99,18 @@ class StepRetries:
 
     def read(self, received: Received) -> None:
         """Decide on the reports among the frames of a flush, and rewrite them for storage. Raises FrameRefused."""
+        linger_until_ms = self._policy.now_ms() + LINGER_MS
         for position, frame in enumerate(received.stored):
             assert isinstance(frame, ParsedFrame)
-            if frame.type == MessageType.STEP_REPORT:
+            if frame.type == _STEP_REPORT:
                 received.stored[position] = self._read_report(received, frame)
                 continue
-            self._linger_until_ms = self._policy.now_ms() + LINGER_MS
-            if frame.type == MessageType.RUN:
+            self._linger_until_ms = linger_until_ms
+            if frame.type == _RUN:
                 self._is_idle = False
-            elif frame.type == MessageType.PROPOSE_RUN_COMPLETION:
+            elif frame.type == _PROPOSAL:
                 self._due_ms.pop(frame.message.step, None)
-            elif frame.type == MessageType.SUSPENSION:
+            elif frame.type == _SUSPENSION:
                 self._read_suspension(received, frame)
         if received.stored:
             self._set_timer()

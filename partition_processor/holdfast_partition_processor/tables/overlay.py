@@ -83,8 +83,13 @@ class Overlay:
             self.put_invocation(sub, row)
             return
         rows = self.tables[table.name][group]
-        size = len(row) if type(row) is bytes else approximate_bytes(row)
-        self.bytes += size - approximate_bytes(rows[sub]) if sub in rows else size + ROW_BYTES
+        old, kind = rows.get(sub), type(row)
+        if old is None:
+            self.bytes += ROW_BYTES + (len(row) if kind is bytes else approximate_bytes(row))
+        elif kind is bytes is type(old):
+            self.bytes += len(row) - len(old)
+        elif kind not in _WEIGHTLESS or type(old) not in _WEIGHTLESS:
+            self.bytes += approximate_bytes(row) - approximate_bytes(old)
         rows[sub] = row
 
     def put_invocation(self, sub: bytes, row: Invocation) -> None:
@@ -216,3 +221,5 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     LimitState: 0,
     Lock: 0,
 }
+_WEIGHTLESS = frozenset(kind for kind, size in _SIZE.items() if size == 0)
+"""Counters and locks change with most calls, and their estimate never does."""

@@ -27,6 +27,7 @@ NOT_FOUND = c.Failure(404, "invocation not found")
 SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
 DUPLICATE_REQUEST = "sent again"
 """The detail of an ACCEPTED reply if the same request had been accepted before."""
+_EXCLUSIVE, _ACCEPTED, _COMPLETED = c.HandlerType.EXCLUSIVE, Outcome.ACCEPTED, Status.COMPLETED  # Slow to look up.
 
 
 def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
@@ -36,7 +37,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         return
     update = load(context, command.id)
     if update is not None and _is_duplicate_request(update, command):
-        _attach_to_existing(context, update, command, Outcome.ACCEPTED, DUPLICATE_REQUEST)
+        _attach_to_existing(context, update, command, _ACCEPTED, DUPLICATE_REQUEST)
         return
     if update is not None and _is_repeated_by_restart(update, command):
         update = _adopt(context, update, command.by_id)
@@ -48,7 +49,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         context.respond(command.sink, None, locks.self_deadlock(command.target))
     elif update is None:
         lifecycle.create(context, command)
-        context.reply(command.request, Outcome.ACCEPTED)
+        context.reply(command.request, _ACCEPTED)
     elif retention.is_workflow(update.row) and command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
         _repeat_scheduled_workflow(context, update, command)
     elif retention.is_workflow(update.row):
@@ -96,7 +97,7 @@ def _waits_for_itself(context: ApplyContext, command: c.Invoke) -> bool:
 
     A handler at an HTTP endpoint is left to wait until it is cancelled, as Restate's SDKs expect.
     """
-    if command.sink is None or command.target.type is not c.HandlerType.EXCLUSIVE:
+    if command.sink is None or command.target.type is not _EXCLUSIVE:
         return False
     if locks.holder(context, command.target) != command.sink.caller:
         return False
@@ -167,7 +168,7 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
         schedules.run_ended(context, command)
         return
     update = load(context, sink.caller)
-    if update is None or update.row.status is Status.COMPLETED or not is_well_formed(sink):
+    if update is None or update.row.status is _COMPLETED or not is_well_formed(sink):
         return
     if sink.incarnation and sink.incarnation != update.row.incarnation:
         left_calls.note_result(context, update, sink)

@@ -66,7 +66,7 @@ _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
 _IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})
 """Leaving one of these statuses continues an invocation. Leaving any other is a first start or a retry."""
 _INVOKED, _COMPLETED, _EXCLUSIVE = Status.INVOKED, Status.COMPLETED, HandlerType.EXCLUSIVE  # Slow to look up.
-_WORKFLOW_RUN = HandlerType.WORKFLOW_RUN
+_WORKFLOW_RUN, _LIMITED = HandlerType.WORKFLOW_RUN, Status.LIMITED
 _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
@@ -124,7 +124,7 @@ def create(context: ApplyContext, command: Invoke) -> None:
         row = references.as_later_run(row, run)
     if command.attributes:
         add_to_index(context, row)
-    if status is Status.LIMITED:
+    if status is _LIMITED:
         row = _with_permits(context, row)
         runs = row.status is Status.INVOKED
     if command.flow is not None:

@@ -50,7 +50,8 @@ from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
 
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
-_CALLEE_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION)
+_CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
+_WORKFLOW_RUN, _BY_SERVICE = HandlerType.WORKFLOW_RUN, InvokedBy.SERVICE  # Enum members are slow to read.
 
 
 def _complete(
@@ -190,33 +191,28 @@ def complete_promise(
 # ------------------------------------------------------------ calls: the caller receives the callee's id immediately
 
 
-def _check_call(
-    context: ApplyContext, update: InvocationUpdate, message: CallMessage, resolved: ResolvedCall | None
-) -> ResolvedCall:
-    """Return the leader's lookup of a call. Raise InvalidFrame if it is missing or the call is invalid."""
-    name = "Call" if isinstance(message, pb.CallCommandMessage) else "OneWayCall"
-    number = message.invocation_id_notification_idx
-    if update.is_completed(context, number):
-        raise InvalidFrame(f"{name}: completion id {number} belongs to an earlier command")
-    if resolved is None:
-        raise InvalidFrame(f"{name}: {message.service_name}/{message.handler_name} was not resolved")
-    has_needless_key = resolved.target.type is HandlerType.WORKFLOW_RUN and message.HasField("idempotency_key")
-    if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
-        raise InvalidFrame(f"{name}: a workflow runs once per key, a call to it takes no idempotency key")
-    return resolved
-
-
 def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: CallMessage) -> None:
     """Append a call and its callee's id to the journal, and send the call. On InvalidFrame, nothing is stored."""
-    resolved = _check_call(context, update, message, frame.resolved)
+    number, resolved = message.invocation_id_notification_idx, frame.resolved
+    if update.is_completed(context, number):
+        raise _invalid_call(message, f"completion id {number} belongs to an earlier command")
+    if resolved is None:
+        raise _invalid_call(message, f"{message.service_name}/{message.handler_name} was not resolved")
+    target = resolved.target
+    has_needless_key = target.type is _WORKFLOW_RUN and message.HasField("idempotency_key")
+    if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
+        raise _invalid_call(message, "a workflow runs once per key, a call to it takes no idempotency key")
     update.append_command(context, frame.type, frame.body)
-    number = message.invocation_id_notification_idx
-    fresh = references.next_fresh_id(context, update, resolved.target, number, message.task)
+    fresh = references.next_fresh_id(context, update, target, number, message.task)
     if resolved.flow is not None:
         fresh = colocate_with_limit(fresh, resolved.flow, only_tight=context.format >= SPREAD_CALLS_FORMAT)
-    callee = invocation_id_of(resolved.target, _idempotency_key(message, resolved), fresh)
+    callee = invocation_id_of(target, _idempotency_key(message, resolved), fresh)
     update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
     call(context, update, callee, message, resolved)
+
+
+def _invalid_call(message: CallMessage, problem: str) -> InvalidFrame:
+    return InvalidFrame(f"{'Call' if isinstance(message, pb.CallCommandMessage) else 'OneWayCall'}: {problem}")
 
 
 def call(
@@ -232,16 +228,21 @@ def call(
     if resolved.trace:  # The node's trace context replaces the one from the SDK.
         headers = [header for header in headers if header.key not in (TRACEPARENT, TRACESTATE)]
     encoded_headers = pb.InputCommandMessage(headers=headers).SerializeToString() if headers else b""
+    if isinstance(message, pb.CallCommandMessage):
+        sink = ResponseSink(update.id, message.result_completion_id, _CALL_COMPLETION, update.row.incarnation)
+        execute_at_ms = 0
+    else:
+        sink, execute_at_ms = None, message.invoke_time
     context.send(
         Invoke(
             id=callee,
             target=resolved.target,
             input=resolved.trace + encoded_headers + value_prefix(len(value)) + value,
-            by=InvokedBy.SERVICE,
+            by=_BY_SERVICE,
             by_id=update.id,
-            sink=_sink(update, M.CALL, message) if isinstance(message, pb.CallCommandMessage) else None,
+            sink=sink,
             idempotency_key=_idempotency_key(message, resolved),
-            execute_at_ms=message.invoke_time if isinstance(message, pb.OneWayCallCommandMessage) else 0,
+            execute_at_ms=execute_at_ms,
             completion_retention_ms=resolved.completion_retention_ms,
             journal_retention_ms=resolved.journal_retention_ms,
             flow=resolved.flow,
@@ -252,7 +253,7 @@ def call(
 
 
 def _idempotency_key(message: CallMessage, resolved: ResolvedCall) -> str | None:
-    if resolved.target.type is HandlerType.WORKFLOW_RUN or not message.HasField("idempotency_key"):
+    if resolved.target.type is _WORKFLOW_RUN or not message.HasField("idempotency_key"):
         return None
     return within(message.scope, message.idempotency_key)
 

@@ -34,7 +34,12 @@ from holdfast_partition_processor.machine.journal.commands import (
     apply_proposal,
     complete_promise,
 )
-from holdfast_partition_processor.machine.journal.validation import validate
+from holdfast_partition_processor.machine.journal.validation import (
+    RECURRING,
+    RECURRING_BYTES_MAX,
+    parse_recurring,
+    validate,
+)
 from holdfast_partition_processor.machine.limits import step_permits
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
@@ -75,6 +80,8 @@ def apply_effects(context: ApplyContext, command: c.Effects) -> None:
             code = frame.type
             if type(frame) is c.ParsedFrame:
                 message = frame.message
+            elif code in RECURRING and len(frame.body) <= RECURRING_BYTES_MAX:
+                message = parse_recurring(code, frame.body, update.row.target.type).message
             else:
                 message = None if code == _LOG else validate(code, frame.body, update.row.target.type)
             if code in COMMAND_EFFECTS:

@@ -16,6 +16,7 @@ for keys, and a *limit key* selects a narrower limit within a scope.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 import msgspec
@@ -26,7 +27,7 @@ from holdfast_partition_processor.machine.journal import plain_commands, step_re
 from holdfast_partition_processor.machine.journal.plain_commands import PlainCommand
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.model import scope
-from holdfast_partition_processor.model.command import HandlerType
+from holdfast_partition_processor.model.command import HandlerType, ParsedFrame
 from holdfast_partition_processor.model.frame_body import (
     PROMISE_NAME_BYTES_MAX,
     SIGNAL_NAME_BYTES_MAX,
@@ -52,6 +53,11 @@ AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationO
 _Check: TypeAlias = Callable[[str, Any], object]
 _Conversion: TypeAlias = Callable[[Any], PlainCommand]
 
+RECURRING = frozenset(map(int, (M.END, M.SET_STATE, M.OUTPUT)))
+"""Frames that many invocations send with the same body, such as a change of their status, or no result."""
+RECURRING_BYTES_MAX = 128
+"""Largest frame of `RECURRING` whose parsed form is cached."""
+
 
 def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting | StepResult | PlainCommand:
     """Decode and check a frame for `Effects`. Raise InvalidFrame with the frame's name and the problem.
@@ -73,6 +79,12 @@ def validate(code: int, body: bytes, handler: HandlerType) -> Message | Waiting 
     if rule.check is not None:
         rule.check(rule.name, message)
     return message if rule.convert is None else rule.convert(message)
+
+
+@lru_cache(maxsize=1_024)
+def parse_recurring(code: int, body: bytes, handler: HandlerType) -> ParsedFrame:
+    """Validate a frame of `RECURRING`. The result is shared, so it must not be changed. Raises InvalidFrame."""
+    return ParsedFrame(code, body, None, validate(code, body, handler))
 
 
 # ------------------------------------------------------------ checks of single messages; all raise InvalidFrame

@@ -101,7 +101,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} invocations of {{ $labels.service }} have no worker, and don't fit the version in use"
+          summary: "{{ $value }} invocations of {{ $labels.service }} don't fit the version in use"
           runbook: docs/runbook.md#invocations-are-stranded
 
       - alert: HoldfastInvocationsPaused

@@ -3611,7 +3611,7 @@ class Trouble(_message.Message):
         OVERLOADED: Trouble._Kind.ValueType  # 11
         """New invocations of the service are refused with 429."""
         STRANDED: Trouble._Kind.ValueType  # 12
-        """The version of these invocations has lost its workers, and the version in use can't continue them."""
+        """Neither their own version nor the one in use can continue these invocations."""
         CLUSTER_PAUSED: Trouble._Kind.ValueType  # 20
         """Partitions run no handler and fire no timer until ResumeCluster."""
 
@@ -3640,7 +3640,7 @@ class Trouble(_message.Message):
     OVERLOADED: Trouble.Kind.ValueType  # 11
     """New invocations of the service are refused with 429."""
     STRANDED: Trouble.Kind.ValueType  # 12
-    """The version of these invocations has lost its workers, and the version in use can't continue them."""
+    """Neither their own version nor the one in use can continue these invocations."""
     CLUSTER_PAUSED: Trouble.Kind.ValueType  # 20
     """Partitions run no handler and fire no timer until ResumeCluster."""
 

@@ -701,6 +701,7 @@ class Open(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     FOREIGN_INPUT_FIELD_NUMBER: _builtins.int
     NEWER_FIELDS_FIELD_NUMBER: _builtins.int
+    OTHER_INPUTS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -761,8 +762,8 @@ class Open(_message.Message):
     """with `term`, the leader that sends this; see FindSteps"""
     term: _builtins.int
     foreign_input: _builtins.bool
-    """The input may have been written for another version of the handler. If it is not valid, fail the attempt and not
-    the invocation, so that a later release can take it.
+    """The input may have been written for another version of the handler. If it is not valid, fail the attempt with the
+    code 572 and not the invocation, so that a later release can take it.
     """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -786,6 +787,12 @@ class Open(_message.Message):
 
     @_builtins.property
     def newer_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewerField]: ...
+    @_builtins.property
+    def other_inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The JSON schemas of the handler's input in versions for which the call may have been made; empty for one that takes
+        no input. If the input has the shape of one of them, treat it like a foreign_input.
+        """
+
     def __init__(
         self,
         *,
@@ -821,10 +828,11 @@ class Open(_message.Message):
         term: _builtins.int = ...,
         foreign_input: _builtins.bool = ...,
         newer_fields: _abc.Iterable[Global___NewerField] | None = ...,
+        other_inputs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -832,7 +840,7 @@ Global___Open: _TypeAlias = Open  # noqa: Y015
 
 @_typing.final
 class NewerField(_message.Message):
-    """A field that a newer version has added to one of this version's types. If reading a value would drop it, and it does
+    """A field that another version has in one of this version's types. If reading a value would drop it, and it does
     not have its default, fail the attempt with the code 572.
     """
 
@@ -843,14 +851,17 @@ class NewerField(_message.Message):
     DEFAULT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """the title of the type's JSON schema"""
     name: _builtins.str
     default: _builtins.str
-    """as JSON; empty if the schema has none"""
+    """as JSON, or "#" and a hash of that; empty if the schema has none"""
     version: _builtins.str
     since_ms: _builtins.int
-    """when that version was registered; an input from before was not written for it"""
+    """when the field was added; an input from before was not written for it"""
+    until_ms: _builtins.int
+    """if set, the field was removed then, and counts only in the input"""
     def __init__(
         self,
         *,
@@ -859,10 +870,11 @@ class NewerField(_message.Message):
         default: _builtins.str = ...,
         version: _builtins.str = ...,
         since_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "name", b"name", "since_ms", b"since_ms", "type", b"type", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "name", b"name", "since_ms", b"since_ms", "type", b"type", "until_ms", b"until_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

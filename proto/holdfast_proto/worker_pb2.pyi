@@ -25,21 +25,53 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class RegisterRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StoresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     VERSION_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     RAMP_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     TOKEN_SERVICES_FIELD_NUMBER: _builtins.int
+    TYPES_FIELD_NUMBER: _builtins.int
+    STORES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     ramp: _builtins.int
     """The version's share of new invocations, in percent; absent for all. Later workers of a version can only raise it."""
     source: _builtins.str
     """A hash of the app's source files, if the version was computed from them and the manifest."""
+    types: _builtins.str
+    """The record types that the handlers' code names, as for state and signals. It is JSON: for each type's title, the
+    `default` of a NewerField by the name of each field.
+    """
     @_builtins.property
     def manifest(self) -> _endpoint_pb2.DiscoverResponse: ...
     @_builtins.property
     def token_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services to which the worker's token is limited, if it is. The node that takes the request overwrites this."""
+
+    @_builtins.property
+    def stores(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By service, an id of the database whose rows its invocations refer to. Only one database at a time can have a
+        service, and a version that has the id under another name has renamed the service.
+        """
 
     def __init__(
         self,
@@ -49,10 +81,12 @@ class RegisterRequest(_message.Message):
         ramp: _builtins.int | None = ...,
         source: _builtins.str = ...,
         token_services: _abc.Iterable[_builtins.str] | None = ...,
+        types: _builtins.str = ...,
+        stores: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "token_services", b"token_services", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "stores", b"stores", "token_services", b"token_services", "types", b"types", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ramp: _TypeAlias = _typing.Literal["ramp"]  # noqa: Y015
     _WhichOneofArgType__ramp: _TypeAlias = _typing.Literal["_ramp", b"_ramp"]  # noqa: Y015

@@ -37,7 +37,9 @@ PINNED_METADATA = "holdfast.pinned"
 """Metadata of a service or handler: "true" if its invocations move to another version only on an operator's request."""
 
 NEWER_FIELD = 572
-"""The error code of an attempt that would have dropped a field; see ``NewerField`` in endpoint.proto."""
+"""The error code of an attempt that got a value for another version; see ``Open`` in endpoint.proto."""
+TYPES_CHARACTERS_MAX = 256 * 1024
+"""The limit of ``RegisterRequest.types``."""
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""
 RELAY_HEARTBEAT_SECONDS = 1.0

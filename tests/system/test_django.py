@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
 import sys
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -30,7 +31,8 @@ from holdfast.discovery import manifest
 from holdfast.django import outbox
 from holdfast.django.connections import DatabaseConnections
 from holdfast.testing import Engine
-from tests.cluster.real_node import RealNode
+from tests.cluster.real_node import RealNode, start_node
+from tests.cluster.workers.helpers import listed
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
 from tests.system.site import create
@@ -338,6 +340,43 @@ def test_only_the_workers_of_its_group_serve_a_queue(shop):
     reaches(cancelled, "FAILED")
 
 
+def test_a_second_project_is_refused_and_a_renamed_service_keeps_its_tasks(tmp_path):
+    node, running = start_node(tmp_path, "--set", "workers.grace=1s", "--set", "node.partitions=1"), ExitStack()
+
+    def manage(project, options, *arguments):
+        (tmp_path / "project.py").write_text(
+            f"SECRET_KEY = 'x'\nINSTALLED_APPS = ['holdfast.django']\n"
+            f"DATABASES = {{'default': {{'ENGINE': 'django.db.backends.sqlite3', 'NAME': '{tmp_path / project}'}}}}\n"
+            f"TASKS = {{'default': {{'BACKEND': 'holdfast.django.tasks.Backend', 'OPTIONS': {options}}}}}\n"
+        )
+        return [sys.executable, "-B", *MANAGE[1:], *arguments, "--pythonpath", str(tmp_path), "--settings", "project"]
+
+    def start(version, project, **options):
+        command = manage(project, options, "holdfast_worker", "--connect", node.address)
+        process = Process(version, command, tmp_path / f"{version}.log", {"HOLDFAST_VERSION": version})
+        process.start()
+        running.callback(process.kill)
+        eventually(lambda: listed(node, version) or "SERVICE" in process.log.read_text(), "it has tried to register")
+        return process
+
+    with running:
+        running.callback(node.process.kill)
+        for project in ("shop", "blog"):
+            subprocess.run(manage(project, {}, "migrate"), check=True, capture_output=True, timeout=120)
+        first = start("shop-1", "shop")
+        assert "from another database" in start("blog-1", "blog").log.read_text()
+        assert not listed(node, "blog-1")
+        with SyncClient(node.address) as client:
+            delayed = client.options(delay="1h", headers={"x-django-queue": "default"})
+            sent = delayed.send_by_name("django-tasks.default", "run", {"id": str(uuid4())})
+        renamed = start("shop-2", "shop", SERVICE="shop")
+        eventually(lambda: "FORMER_SERVICES" in renamed.log.read_text(), "the worker warns")
+        first.kill()
+        eventually(lambda: f"{sent.id} of django-tasks.default/run is stranded" in node.cli("status").out, "it shows")
+        start("shop-3", "shop", SERVICE="shop", FORMER_SERVICES=["django-tasks.default"])
+        eventually(lambda: node.cli("status").code == 0, "nothing is stranded")
+
+
 def test_an_unknown_group_is_refused(database):
     with pytest.raises(CommandError, match="'tpu'"):
         call_command("holdfast_worker", group="tpu")
@@ -449,6 +488,14 @@ async def test_a_waiting_task_blocks_no_other_and_continues_on_the_new_version(a
         await engine.deploy(archive.services())  # The old version keeps running.
         await waiting.result()
         assert await archive.status(unknown) == "SUCCESSFUL"
+
+
+async def test_a_task_of_a_former_service_runs(archive):
+    result, deliver = await archive.write(archive.tasks.divide, 6, 3)
+    with backend(SERVICE="shop", FORMER_SERVICES=["django-tasks.default"]):
+        async with archive.engine() as engine:
+            await (await deliver(engine)).result()
+    assert await archive.status(result) == "SUCCESSFUL"
 
 
 async def test_a_task_that_no_worker_knows_fails_in_the_end(archive, monkeypatch):

@@ -140,6 +140,8 @@ class Attention:
                     trouble.deployment_id, trouble.service, trouble.handler = origin
                     trouble.since_ms, trouble.reason = stay.since_ms, stay.reason
                     trouble.invocation_id = encode_invocation_id(invocation_id)
+                    use = self._node.catalog.uses.get(origin.service)
+                    trouble.is_latest = not deployment.has_lost_workers and bool(use and use.share_of(deployment.id))
                 trouble.invocations += len(stays)
         return found.values()
 

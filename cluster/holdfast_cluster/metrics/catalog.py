@@ -123,7 +123,7 @@ INVOCATIONS_STALLED = _add(
     "failing (5 or more times in a row) or cut_off (their endpoint can't be reached).", "service", "handler", "state",
 )  # fmt: skip
 INVOCATIONS_STRANDED = _add(
-    "invocations_stranded", G, "Invocations whose version has lost its workers, and which the version in use can't "
+    "invocations_stranded", G, "Invocations that neither their own version nor the version in use can "
     "continue, on partitions that this node leads.", "service",
 )  # fmt: skip
 INVOCATIONS_MOVED = _add(

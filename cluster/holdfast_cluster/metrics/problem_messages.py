@@ -43,7 +43,7 @@ def describe_trouble(trouble: pb.Trouble) -> str:
             return f"{what} paused{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.STRANDED:
             what = f"{trouble.invocation_id} of {name} is" if count == 1 else f"{count:,} invocations of {name} are"
-            where = f"version {version_at(trouble.address)}, which has no worker"
+            where = f"version {version_at(trouble.address)}"
             first = "" if count == 1 else f" {trouble.invocation_id}"
             reason = _reason(trouble, DIFFERENCE_CHARACTERS_MAX)
             return f"{what} stranded{_since(trouble)} on {where};{first or ' it'} can't continue {reason}"
@@ -89,6 +89,11 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.UNREACHABLE:
             move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
             return f"start the app again there, or run `{move}`; waiting invocations then continue"
+        case pb.Trouble.STRANDED if trouble.is_latest:
+            return (
+                "deploy a release that accepts the value, which takes them by itself, or kill them; to have a field "
+                "ignored, remove the version that has it with `holdfast deployments remove`"
+            )
         case pb.Trouble.STRANDED:
             return (
                 "deploy a release that fits, which takes them by itself (`ctx.patched` keeps the old path), or start a "

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, Protocol
 
 import grpc
 import grpc.aio
+import msgspec
 
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
@@ -29,11 +30,15 @@ from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_cluster.workers.relay import Relay, Tunnel
-from holdfast_partition_processor.catalog.registration import RegistrationOutcome
+from holdfast_partition_processor.catalog.newer_fields import declared_types
+from holdfast_partition_processor.catalog.registration import Manifest, RegistrationOutcome
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.catalog.worker_versions import (
     WorkerOffer,
+    is_newcomer,
+    renaming_warnings,
     split_release_warnings,
+    store_conflict,
     superseded_services,
 )
 from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX, DiscoveryError, validate
@@ -236,7 +241,10 @@ class WorkersServicer:
         share = request.ramp if request.HasField("ramp") else workers.FULL_SHARE
         if share > workers.FULL_SHARE or len(request.source) > workers.VERSION_CHARACTERS_MAX:
             raise InvalidRequest(f"ramp is at most {workers.FULL_SHARE} percent, and source is a hash")
-        offer = WorkerOffer(request.version, manifest, share, one_line(request.source), tuple(request.token_services))
+        offer = _offer(request, manifest, share)
+        conflict = store_conflict(self._node.catalog, offer, self._has_workers)
+        if conflict is not None and is_newcomer(self._node.catalog, offer):
+            raise Refused(conflict)
         registration = await self._node.deployment_admin.register_version(offer)
         catalog = self._node.catalog
         deployment = catalog.deployments.get(registration.deployment.id, registration.deployment)
@@ -247,9 +255,16 @@ class WorkersServicer:
             notes=registration.notes,
             superseded=superseded_services(catalog, deployment),
             share=deployment.use.share,
-            warnings=split_release_warnings(catalog, offer),
+            warnings=[
+                *split_release_warnings(catalog, offer),
+                *renaming_warnings(catalog, deployment),
+                *filter(None, [conflict]),
+            ],
             schedule_inputs={spec.name: schedule_message(spec).input for spec in schedules},
         ).SerializeToString()
+
+    def _has_workers(self, deployment: Deployment) -> bool:
+        return any(not each.peer_is_draining for each in self._node.sessions.connected(deployment.address)[0])
 
     async def _list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesResponse:
         await self._deployment(request.deployment_id, context)
@@ -339,6 +354,28 @@ class WorkersServicer:
         if tunnel is None:
             await _abort(context, grpc.StatusCode.FAILED_PRECONDITION, f"{own} can't reach {one_line(wanted, 80)}")
         return _RelayedSession(tunnel, wake)
+
+
+def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> WorkerOffer:
+    """Raises InvalidRequest."""
+    names = {service.name for service in manifest.services}
+    if any(name not in names or len(store) > NAME_CHARACTERS_MAX for name, store in request.stores.items()):
+        raise InvalidRequest("stores must have a short id for some of the worker's services")
+    if len(request.types) > workers.TYPES_CHARACTERS_MAX:
+        raise InvalidRequest(f"types has more than {workers.TYPES_CHARACTERS_MAX} characters")
+    try:
+        declared_types(request.types or "{}")
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"types is not valid: {error}") from None
+    return WorkerOffer(
+        request.version,
+        manifest,
+        share,
+        source=one_line(request.source),
+        token_services=tuple(request.token_services),
+        types=request.types,
+        stores=tuple(sorted(request.stores.items())),
+    )
 
 
 async def _read(session: _SessionEnd, context: Context) -> None:

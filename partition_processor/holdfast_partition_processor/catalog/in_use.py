@@ -23,6 +23,9 @@ import msgspec
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice, Service
 from holdfast_proto.workers import FULL_SHARE, version_at
 
+STORE_METADATA = "holdfast.store/"
+"""Followed by a service's name, metadata of a version: that service's entry in ``RegisterRequest.stores``."""
+
 
 class RegisteredService(msgspec.Struct, frozen=True):
     """A service at one deployment."""
@@ -101,6 +104,26 @@ def is_replaced(deployment: Deployment, uses: dict[str, ServiceUse]) -> bool:
     names = {service.name for service in deployment.services}
     in_use = [uses[name].in_use.deployment for name in names]
     others = [each for each in in_use if each.id != deployment.id]
-    return len(others) == len(in_use) or any(
+    if len(others) == len(in_use) or renaming_version(deployment, uses) is not None:
+        return True
+    return any(
         not each.has_lost_workers and names.issuperset(service.name for service in each.services) for each in others
     )
+
+
+def stores_of(deployment: Deployment) -> dict[str, str]:
+    """Return the id of each service's database, if its workers have named one."""
+    pairs = deployment.metadata if version_at(deployment.address) is not None else ()
+    return {key.removeprefix(STORE_METADATA): store for key, store in pairs if key.startswith(STORE_METADATA)}
+
+
+def has_renamed(new: Deployment, old: Deployment) -> bool:
+    """Return whether ``new`` serves one of the databases of ``old`` under a name that ``old`` lacks."""
+    before = stores_of(old)
+    return any(store in before.values() and service not in before for service, store in stores_of(new).items())
+
+
+def renaming_version(old: Deployment, uses: dict[str, ServiceUse]) -> Deployment | None:
+    """Return a running version in use that has renamed a service of ``old``."""
+    in_use = (use.in_use.deployment for use in uses.values()) if stores_of(old) else ()
+    return next((each for each in in_use if not each.has_lost_workers and has_renamed(each, old)), None)

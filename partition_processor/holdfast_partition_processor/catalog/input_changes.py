@@ -6,7 +6,7 @@ A call's input is written for one version's types. Another version may refuse it
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 
 import msgspec
@@ -20,6 +20,8 @@ CHANGES_METADATA = "holdfast.inputs_changed"
 
 Each version inherits it, because the version that made the change may be removed while calls from before still wait.
 """
+REVERT_MS = 7 * 24 * 3_600_000
+"""A release that takes back a change of a type within this time is treated like a rollback."""
 
 _comparable = lru_cache(maxsize=4_096)(comparable_schema)
 
@@ -40,27 +42,43 @@ def varying_inputs(deployments: Iterable[Deployment]) -> frozenset[tuple[str, st
     return frozenset(names for names, found in inputs.items() if len(found) > 1)
 
 
-def was_rolled_back(deployments: Iterable[Deployment], old: Deployment, names: tuple[str, str], at_ms: int) -> bool:
-    """Return whether a newer version in which the handler takes another input ran at ``at_ms``, and has gone since."""
-    own = _inputs_of(old, names)
-    return any(
-        old.newest_at_ms < each.newest_at_ms <= at_ms <= each.use.vacant_since_ms and _inputs_of(each, names) - own
+def other_inputs(deployments: Iterable[Deployment], own: Deployment, names: tuple[str, str], at_ms: int) -> set[str]:
+    """Return the handler's other inputs in the versions for which a call may have been made at ``at_ms``.
+
+    They had workers then, and are newer than ``own``, or have an input that ``own`` has reverted.
+    """
+    return {
+        handler.input.json_schema
         for each in deployments
-    )
+        if version_at(each.address) is not None
+        and each.first_seen_ms <= at_ms <= (each.use.vacant_since_ms or at_ms)
+        and own.first_seen_ms < max(each.first_seen_ms, changed_at_ms(each, *names) + REVERT_MS)
+        for handler in _handlers_of(each, names)
+        if input_of(handler) not in _inputs_of(own, names)
+    }
+
+
+def has_inputs_beyond(new: Deployment, old: Deployment) -> bool:
+    """Return whether ``new`` is the newer of two versions, and has changed the input of a handler of ``old``."""
+    return old.first_seen_ms < new.first_seen_ms and bool(varying_inputs((old, new)))
+
+
+def _handlers_of(deployment: Deployment, names: tuple[str, str]) -> list[Handler]:
+    return [each for service in deployment.services for each in service.handlers if (service.name, each.name) == names]
 
 
 def _inputs_of(deployment: Deployment, names: tuple[str, str]) -> set[str]:
-    return {
-        input_of(each)
-        for service in deployment.services
-        for each in service.handlers
-        if (service.name, each.name) == names
-    }
+    return set(map(input_of, _handlers_of(deployment, names)))
 
 
 def changed_at_ms(deployment: Deployment, service: str, handler: str) -> int:
     """Return when the handler got the input that it has in this version, or 0 if it has always had it."""
-    return _decode(dict(deployment.metadata).get(CHANGES_METADATA, "{}")).get(f"{service}/{handler}", 0)
+    return times_in(deployment, CHANGES_METADATA).get(f"{service}/{handler}", 0)
+
+
+def times_in(deployment: Deployment, key: str) -> Mapping[str, int]:
+    """Return the times, by name, that a version has in its metadata under ``key``."""
+    return _decode(dict(deployment.metadata).get(key, "{}"))
 
 
 @lru_cache(maxsize=64)
@@ -72,16 +90,23 @@ def _decode(text: str) -> Mapping[str, int]:
 
 
 def changes_metadata(
-    in_use: Mapping[str, RegisteredService], services: Iterable[Service], now_ms: int
+    registered: Collection[Deployment],
+    in_use: Mapping[str, RegisteredService],
+    services: Iterable[Service],
+    now_ms: int,
 ) -> tuple[tuple[str, str], ...]:
-    """Return the metadata for a new version with these services; nothing if no input has ever changed."""
+    """Return the metadata for a new version with these services; nothing if no input has ever changed.
+
+    The input of a version that was rolled back counts too, since the new version lets that one be removed.
+    """
     changes: dict[str, int] = {}
     for service in services:
         if (old := in_use.get(service.name)) is None:
             continue
-        before = {handler.name: input_of(handler) for handler in old.service.handlers}
+        since_ms = old.deployment.first_seen_ms
+        recent = [each for each in registered if each.first_seen_ms >= since_ms]
         for handler in service.handlers:
-            is_changed = handler.name in before and before[handler.name] != input_of(handler)
+            is_changed = any(_inputs_of(each, (service.name, handler.name)) - {input_of(handler)} for each in recent)
             if at_ms := now_ms if is_changed else changed_at_ms(old.deployment, service.name, handler.name):
                 changes[f"{service.name}/{handler.name}"] = at_ms
     return ((CHANGES_METADATA, msgspec.json.encode(changes).decode()),) if changes else ()

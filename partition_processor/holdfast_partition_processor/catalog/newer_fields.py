@@ -1,66 +1,121 @@
-"""Finds the fields that a newer version of workers has added to the types of an older one.
+"""Finds the fields that one version of workers has in its types and another lacks.
 
-The older code would ignore such a field, and so act on another value than its writer meant. It is therefore told
-their names, and fails its attempt instead. Other unknown members stay ignored, since clients may send anything.
-The types are known from the JSON schemas of the handlers' inputs and results.
+The version that lacks such a field would ignore it, and so act on another value than its writer meant. It is therefore
+told their names, and fails its attempt instead. Other unknown members stay ignored, since clients may send anything.
+The types are known from the JSON schemas of the handlers' inputs and results, and from those that a worker declares.
+
+A later release that lacks a field has *reverted* it if the field was new, and the field then counts in every value, as
+after a rollback. Otherwise the release has removed it. Stored state may have such a field for good, so it counts only
+for the invocations from before that release.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+
+import msgspec
 
 from holdfast_partition_processor.catalog.in_use import offers_of
+from holdfast_partition_processor.catalog.input_changes import REVERT_MS, times_in
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.schemas import Records, records_of
 from holdfast_proto.workers import version_at
 
-_Fields = Mapping[str, str]
-"""By name, the JSON of each field's default, which is empty if it has none."""
+ADDED_METADATA = "holdfast.fields_added"
+"""Metadata of a version: for each ``type.field`` that was added within `REVERT_MS` before it, when that was."""
+TYPES_METADATA = "holdfast.types"
+"""Metadata of a version: ``RegisterRequest.types``."""
+REMOVED_FIELD_MS = 90 * 24 * 3_600_000
+"""How long the last version with a removed field stays registered, for the delayed calls that were made for it."""
 
-
-class _Schema(NamedTuple):
-    root: str  # The name of the type that the schema describes; empty unless that is a record.
-    types: Mapping[str, _Fields]
+_Place = tuple[str, str, bool]
+"""A service, a handler, and whether it is the input. The types that a worker declares have empty names."""
 
 
 def newer_fields(deployments: Iterable[Deployment]) -> dict[str, list[ep.NewerField]]:
     """Return, by deployment id, the fields that a version lacks. One that lacks none is not listed."""
     pairs: dict[tuple[str, str], tuple[Deployment, Deployment]] = {}
     for offers in offers_of(each for each in deployments if version_at(each.address) is not None).values():
-        for rank, old in enumerate(each.deployment for each in offers):
-            pairs.update(((old.id, new.deployment.id), (old, new.deployment)) for new in offers[:rank])
-    paired = {each.id: each for pair in pairs.values() for each in pair}
-    schemas = {id: _schemas_of(each) for id, each in paired.items()}
+        rows = [each.deployment for each in offers]
+        pairs.update(((one.id, other.id), (one, other)) for one in rows for other in rows if one is not other)
+    schemas = {id: _schemas_of(each) for id, each in {each.id: each for each, _ in pairs.values()}.items()}
     found: dict[str, dict[tuple[str, str], ep.NewerField]] = {}
-    for old, new in sorted(pairs.values(), key=lambda pair: pair[1].created_at_ms):
-        for kind, name, default in _added(schemas[old.id], schemas[new.id]):
-            version = version_at(new.address) or ""
-            field = ep.NewerField(type=kind, name=name, default=default, version=version, since_ms=new.created_at_ms)
-            found.setdefault(old.id, {}).setdefault((kind, name), field)
+    for lacking, having in sorted(pairs.values(), key=lambda pair: pair[1].first_seen_ms):
+        for kind, name, default in _added(schemas[lacking.id], schemas[having.id]):
+            field = ep.NewerField(type=kind, name=name, default=default, version=version_at(having.address))
+            field.since_ms, field.until_ms = _period(lacking, having, f"{kind}.{name}")
+            if (earlier := found.setdefault(lacking.id, {}).get((kind, name))) is not None:
+                field.since_ms = min(field.since_ms, earlier.since_ms)
+            found[lacking.id][kind, name] = field
     return {id: list(fields.values()) for id, fields in found.items()}
 
 
-def has_fields_beyond(new: Deployment, old: Deployment) -> bool:
-    """Return whether ``new`` is the newer of two versions, and has added a field to a type of ``old``."""
-    return new.id != old.id and old.id in newer_fields((old, new))
+def _period(lacking: Deployment, having: Deployment, path: str) -> tuple[int, int]:
+    """Return the `since_ms` and `until_ms` of a field."""
+    added_ms = times_in(having, ADDED_METADATA).get(path, 0)
+    if lacking.first_seen_ms < having.first_seen_ms:
+        return added_ms or having.first_seen_ms, 0
+    ended_ms = min(lacking.first_seen_ms, having.use.vacant_since_ms or lacking.first_seen_ms)
+    return added_ms, 0 if added_ms and ended_ms - added_ms < REVERT_MS else ended_ms
 
 
-def _schemas_of(deployment: Deployment) -> dict[tuple[str, str, bool], _Schema]:
-    return {
-        (service.name, handler.name, is_input): _parse(rule.json_schema)
+def fields_for_attempt(fields: Iterable[ep.NewerField], created_ms: int, has_begun: bool) -> Iterator[ep.NewerField]:
+    """Select the fields that count in an attempt. One that has begun has passed this check, or that of a move."""
+    return (each for each in fields if not each.until_ms or (created_ms <= each.until_ms and not has_begun))
+
+
+def fields_for_move(of_source: Sequence[ep.NewerField], of_target: Iterable[ep.NewerField]) -> Iterator[ep.NewerField]:
+    """Select the fields that count in a journal. A removed one does, in every value, if the source has it."""
+    lacked = {(each.type, each.name) for each in of_source}
+    for each in of_target:
+        if not each.until_ms or (each.type, each.name) not in lacked:
+            yield ep.NewerField(
+                type=each.type, name=each.name, default=each.default, version=each.version, since_ms=each.since_ms
+            )
+
+
+def is_needed_by(fields: Iterable[ep.NewerField], version: Deployment, now_ms: int) -> bool:
+    """Return whether one of the fields would be forgotten if the version were removed."""
+    name = version_at(version.address)
+    return any(each.version == name and not 0 < each.until_ms < now_ms - REMOVED_FIELD_MS for each in fields)
+
+
+def added_metadata(
+    registered: Iterable[Deployment], in_use: Iterable[Deployment], new: Deployment
+) -> tuple[tuple[str, str], ...]:
+    """Return the metadata for a new version; nothing if no field has been added lately."""
+    schemas, now_ms, names = _schemas_of(new), new.created_at_ms, {service.name for service in new.services}
+    added = {f"{kind}.{name}": now_ms for old in in_use for kind, name, _ in _added(_schemas_of(old), schemas)}
+    for old in registered:
+        if any(service.name in names for service in old.services):
+            for path, at_ms in times_in(old, ADDED_METADATA).items():
+                if now_ms - at_ms < REVERT_MS:
+                    added[path] = min(at_ms, added.get(path, at_ms))
+    return ((ADDED_METADATA, msgspec.json.encode(added).decode()),) if added else ()
+
+
+@lru_cache(maxsize=256)
+def declared_types(text: str) -> Records:
+    """Decode ``RegisterRequest.types``. Raises msgspec.DecodeError."""
+    return Records("", msgspec.json.decode(text, type=dict[str, dict[str, str]]))
+
+
+def _schemas_of(deployment: Deployment) -> dict[_Place, Records]:
+    schemas = {
+        (service.name, handler.name, is_input): records_of(rule.json_schema)
         for service in deployment.services
         for handler in service.handlers
         for is_input, rule in ((True, handler.input), (False, handler.output))
         if '"properties"' in rule.json_schema
     }
+    if version_at(deployment.address) is not None and (text := dict(deployment.metadata).get(TYPES_METADATA)):
+        return {("", "", False): declared_types(text), **schemas}
+    return schemas
 
 
-def _added(
-    old: Mapping[tuple[str, str, bool], _Schema], new: Mapping[tuple[str, str, bool], _Schema]
-) -> Iterator[tuple[str, str, str]]:
+def _added(old: Mapping[_Place, Records], new: Mapping[_Place, Records]) -> Iterator[tuple[str, str, str]]:
     """Yield type, name and default. Types correspond by their names, or by being one handler's input or result."""
     if old == new:
         return
@@ -69,39 +124,3 @@ def _added(
             for kind, own in schema.types.items():
                 fields = other.types.get(other.root if kind == schema.root else kind, other.types.get(kind, own))
                 yield from ((kind, name, default) for name, default in fields.items() if name not in own)
-
-
-@lru_cache(maxsize=4_096)
-def _parse(text: str) -> _Schema:
-    try:
-        schema = json.loads(text)
-        inline = {each["title"]: each for each in _parts(schema) if "properties" in each and "title" in each}
-        records = {**inline, schema.get("title", ""): schema, **schema.get("$defs", {})}
-        types = {key: _fields_of(each) for key, each in records.items() if key and "properties" in each}
-        root = schema.get("$ref", "").rpartition("/")[2] or schema.get("title", "")
-    except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
-        return _Schema("", {})
-    names = {key: str(records[key].get("title", key)) for key in types}
-    return _Schema(names.get(root, ""), {names[key]: fields for key, fields in types.items()})
-
-
-def _parts(schema: Any) -> Iterator[Any]:
-    """Yield a schema and all that it contains. A pydantic model in another type stands in place, not in ``$defs``."""
-    if not issubclass(schema.__class__, dict):  # A schema may also be true or false.
-        return
-    yield schema
-    for keyword in ("items", "additionalProperties"):
-        yield from _parts(schema.get(keyword))
-    for keyword in ("anyOf", "oneOf", "allOf", "prefixItems"):
-        for each in schema.get(keyword, ()):
-            yield from _parts(each)
-    for keyword in ("properties", "patternProperties", "$defs"):
-        for each in schema.get(keyword, {}).values():
-            yield from _parts(each)
-
-
-def _fields_of(record: Any) -> _Fields:
-    return {
-        name: json.dumps(cast("Any", each)["default"]) if isinstance(each, dict) and "default" in each else ""
-        for name, each in record["properties"].items()
-    }

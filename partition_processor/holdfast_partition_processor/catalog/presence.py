@@ -15,7 +15,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.in_use import is_replaced, offers_of, uses_of
-from holdfast_partition_processor.catalog.newer_fields import has_fields_beyond
+from holdfast_partition_processor.catalog.input_changes import has_inputs_beyond
+from holdfast_partition_processor.catalog.newer_fields import is_needed_by, newer_fields
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice, VersionUse
 from holdfast_proto.workers import FULL_SHARE, RECONNECT_SECONDS_MAX, version_at
 
@@ -88,15 +89,20 @@ class Presence:
     def removable(self, deployments: Mapping[str, Deployment], now_ms: int) -> list[Deployment]:
         """Return the versions that are to be removed unless they have invocations.
 
-        One that was rolled back stays if it has added fields, since values that it wrote must still be recognized.
+        One stays if a version in use lacks its fields or its newer inputs: values for it must still be recognized.
         """
         idle = [row for row in deployments.values() if self._has_lasted(row, False, self._remove_after_ms, now_ms)]
-        uses = uses_of(deployments.values()) if idle else {}
+        if not idle:
+            return []
+        uses, lacked = uses_of(deployments.values()), newer_fields(deployments.values())
         return [
             row
             for row in idle
             if is_replaced(row, uses)
-            and not any(has_fields_beyond(row, uses[service.name].in_use.deployment) for service in row.services)
+            and not any(
+                is_needed_by(lacked.get(in_use.id, ()), row, now_ms) or has_inputs_beyond(row, in_use)
+                for in_use in (uses[service.name].in_use.deployment for service in row.services)
+            )
         ]
 
     def _has_lasted(self, row: Deployment, has_workers: bool, duration_ms: int, now_ms: int) -> bool:

@@ -7,16 +7,17 @@ meanwhile. Only an operator does that.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
-from holdfast_partition_processor.catalog.in_use import offers_of, uses_of
+from holdfast_partition_processor.catalog.in_use import STORE_METADATA, has_renamed, offers_of, stores_of, uses_of
 from holdfast_partition_processor.catalog.input_changes import changes_metadata
 from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_declarations
+from holdfast_partition_processor.catalog.newer_fields import TYPES_METADATA, added_metadata
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
     Manifest,
@@ -53,6 +54,8 @@ class WorkerOffer(NamedTuple):
     share: int = FULL_SHARE
     source: str = ""
     token_services: tuple[str, ...] = ()  # Empty unless its token is limited.
+    types: str = ""
+    stores: tuple[tuple[str, str], ...] = ()
 
 
 def plan_version(
@@ -75,7 +78,10 @@ def plan_version(
         return Registration(outcome, replace(known, use=use), notes)
     _check_types(catalog, manifest)
     source = ((SOURCE_METADATA, offer.source),) if offer.source else ()
-    metadata = (*source, *changes_metadata(catalog.services, manifest.services, now_ms))
+    metadata = (*source, *changes_metadata(catalog.deployments.values(), catalog.services, manifest.services, now_ms))
+    if offer.types:
+        metadata += ((TYPES_METADATA, offer.types),)
+    metadata += tuple((STORE_METADATA + service, store) for service, store in offer.stores)
     if offer.token_services:
         try:
             check_declarations(catalog, offer.token_services, manifest.services)
@@ -85,6 +91,9 @@ def plan_version(
     planned = plan_registration(catalog, manifest, address, id, now_ms, metadata=metadata)
     services = tuple(_with_running_starts(catalog, service, now_ms) for service in planned.deployment.services)
     deployment = replace(planned.deployment, services=services)
+    in_use = [catalog.services[each.name].deployment for each in services if each.name in catalog.services]
+    added = added_metadata(catalog.deployments.values(), {each.id: each for each in in_use}.values(), deployment)
+    deployment = replace(deployment, metadata=(*deployment.metadata, *added))
     if former is not None:
         use = replace(_with_share(former, offer.share), vacant_since_ms=former.vacant_since_ms or now_ms)
         offers = offers_of(catalog.deployments.values())
@@ -155,6 +164,38 @@ def split_release_warnings(catalog: Catalog, offer: WorkerOffer) -> Iterator[str
                 f"version {version} has the same source files, but {differences or 'a schedule has another input'}. "
                 "That is right after a change of configuration. But a definition that depends on the process, such as "
                 "its host name or a random value, makes each replica a version of its own, and only one gets new work"
+            )
+
+
+def store_conflict(catalog: Catalog, offer: WorkerOffer, has_workers: Callable[[Deployment], bool]) -> str | None:
+    """Describe a service that running workers serve from another database than this worker's, if there is one."""
+    for service, store in offer.stores:
+        for other in catalog.deployments.values():
+            if stores_of(other).get(service, store) != store and has_workers(other):
+                return (
+                    f"the workers of version {version_at(other.address)} serve {service} from another database, and "
+                    "neither can run the other's tasks. Give each Django project and environment a SERVICE of its own "
+                    "in the OPTIONS of TASKS; if the database was replaced, stop those workers first"
+                )
+    return None
+
+
+def is_newcomer(catalog: Catalog, offer: WorkerOffer) -> bool:
+    """Return whether a worker would take a service that its database has not had: its version is new, too."""
+    known = {pair for each in catalog.deployments.values() for pair in stores_of(each).items()}
+    return not known.issuperset(offer.stores) and catalog.by_address(address_of_version(offer.version)) is None
+
+
+def renaming_warnings(catalog: Catalog, deployment: Deployment) -> Iterator[str]:
+    """Yield a warning for each service that a version has renamed, and that is still registered."""
+    offered = {service.name for service in deployment.services}
+    for name, registered in catalog.services.items():
+        old = registered.deployment
+        if name not in offered and name in stores_of(old) and has_renamed(deployment, old):
+            yield (
+                f"this worker's tasks were enqueued for {name} until now, and those that are unfinished are stranded "
+                f"when the workers of version {version_at(old.address)} stop. To run them, add the former SERVICE to "
+                "FORMER_SERVICES in the OPTIONS of TASKS"
             )
 
 

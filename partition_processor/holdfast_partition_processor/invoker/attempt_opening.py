@@ -15,7 +15,8 @@ from typing import Protocol
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
-from holdfast_partition_processor.catalog.input_changes import changed_at_ms, was_rolled_back
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms, other_inputs
+from holdfast_partition_processor.catalog.newer_fields import fields_for_attempt
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
@@ -172,11 +173,15 @@ class Opener:
         target, settings = row.target, attempt.resolved.settings
         deployment = attempt.resolved.deployment
         catalog = attempt.owner.catalog()
-        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or catalog.varying_inputs
+        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or row.last_failure
         if may_be_foreign and _has_foreign_input(row, deployment, catalog):
             opening.foreign_input = True
+        elif catalog.varying_inputs and (names := (target.service, target.handler)) in catalog.varying_inputs:
+            opening.other_inputs.extend(other_inputs(catalog.deployments.values(), deployment, names, row.created_ms))
         if newer := catalog.newer_fields:
-            opening.newer_fields.extend(newer.get(deployment.id, ()))
+            opening.newer_fields.extend(
+                fields_for_attempt(newer.get(deployment.id, ()), row.created_ms, row.commands > 1)
+            )
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
             not self._host.behind(STEP_REPORT_FORMAT), deployment.id, self._term,
@@ -189,10 +194,8 @@ def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog
     names = row.target.service, row.target.handler
     if row.by is _BY_SERVICE and (names in catalog.varying_inputs or row.execute_at_ms or row.has_reached_app):
         return version_at(deployment.address) is not None  # During a delay or retries, the caller may be removed.
-    if names in catalog.varying_inputs and was_rolled_back(
-        catalog.deployments.values(), deployment, names, row.created_ms
-    ):
-        return True
+    if needs_ramp(row) and names not in catalog.varying_inputs:
+        return version_at(deployment.address) is not None  # The version that it waits for has been removed.
     return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
 
 
@@ -323,7 +326,7 @@ def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
 
 
 def needs_ramp(row: Invocation) -> bool:
-    """Return whether an invocation has not begun because its version lacks a field of its input.
+    """Return whether an invocation has not begun because its input was written for another version.
 
     It goes to the ramp, or else to the version in use, even if it is pinned.
     """

@@ -9,6 +9,9 @@
 A move changes the pin, but a sleeper sleeps on, and a pause remains. `apply` refuses it if the invocation has an
 attempt, or has had one since the check, so a worker of the old version may come back at any moment.
 
+An invocation whose attempt has met a value that was written for another version is treated alike, although its own
+version has workers: it moves to the ramp or the version in use, and is stranded if that is its own.
+
 Nothing here is stored; a new leader scans and checks again. A refusal holds for one journal and one worker process. So
 a later release is asked in its turn, also if it has the same version.
 """
@@ -27,7 +30,8 @@ from typing import NamedTuple
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
-from holdfast_partition_processor.catalog.in_use import is_replaced
+from holdfast_partition_processor.catalog.in_use import is_replaced, renaming_version
+from holdfast_partition_processor.catalog.newer_fields import fields_for_move
 from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
 from holdfast_partition_processor.invoker.thread_watch import DetachedStops
@@ -38,7 +42,7 @@ from holdfast_partition_processor.model.command import Deployment, MoveInvocatio
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import COMMAND_FORMATS
 from holdfast_proto.session import Session
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA, version_at
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, NEWER_FIELD, PINNED_METADATA, version_at
 
 logger = logging.getLogger(__name__)
 
@@ -110,6 +114,7 @@ class Mover:
         self._sources: frozenset[str] = frozenset()  # The deployments whose invocations are to move.
         self._scan_from: bytes | None = None  # None unless a scan is under way.
         self._needs_scan = False
+        self._has_looked_for_waiting = False
         self._urgent: dict[bytes, None] = {}  # Invocations that want to run now.
         self._queue: deque[bytes] = deque()
         self._staying: dict[bytes, Stay] = {}
@@ -122,22 +127,28 @@ class Mover:
         self._closed = False
 
     def catalog_changed(self) -> None:
-        sources = frozenset(() if self._closed else _sources(self._catalog()))
+        if self._closed:
+            return
+        catalog = self._catalog()
+        sources = frozenset(_sources(catalog))
         self._needs_scan |= not sources <= self._sources
         self._sources = sources
-        if not sources:
-            self._stop()
-            return
+        if not self._has_looked_for_waiting and (catalog.newer_fields or catalog.varying_inputs):
+            self._has_looked_for_waiting = self._needs_scan = True  # They may have failed under an earlier leader.
         self._queue = deque(dict.fromkeys((*self._queue, *self._staying)))
-        self._has_work.set()
-        if self._task is None:
-            self._task = self._loop.create_task(self._run())
+        if sources or self._needs_scan or self._task is not None:
+            self._wake()
 
     def changed(self, row: Invocation) -> None:
         """Take the new row of an invocation that fails, is paused, or has stopped being so."""
-        if self._sources and row.status is Status.BACKING_OFF and self._is_left(row):
+        if row.status is Status.BACKING_OFF and (self._sources or _met_other_version(row)) and self._is_left(row):
             self._urgent[row.id] = None
-            self._has_work.set()
+            self._wake()
+
+    def _wake(self) -> None:
+        self._has_work.set()
+        if self._task is None and not self._closed:
+            self._task = self._loop.create_task(self._run())
 
     def stay_of(self, invocation_id: bytes) -> Stay | None:
         """Return why the invocation is stranded, if it is."""
@@ -146,9 +157,6 @@ class Mover:
 
     def close(self) -> None:
         self._closed, self._sources = True, frozenset()
-        self._stop()
-
-    def _stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
         self._log_moves()
@@ -174,6 +182,9 @@ class Mover:
                     await asyncio.sleep(AFTER_ERROR_SECONDS)
                 continue
             self._log_moves()
+            if not (has_work or self._sources or self._staying):
+                self._task = None
+                return
             self._has_work.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(REVIEW_SECONDS):
@@ -198,7 +209,14 @@ class Mover:
         self._queue.extend(row.id for _, row in page if self._is_left(row))
 
     def _is_left(self, row: Invocation) -> bool:
-        return row.status is not Status.COMPLETED and self._version_of(row) in self._sources
+        return row.status is not Status.COMPLETED and (self._version_of(row) in self._sources or self._is_waiting(row))
+
+    def _is_waiting(self, row: Invocation) -> bool:
+        """Return whether the invocation waits for other code than that of its version, which has workers."""
+        if not _met_other_version(row):
+            return False
+        own = self._catalog().deployments.get(self._version_of(row))
+        return own is not None and version_at(own.address) is not None and not own.has_lost_workers
 
     def _version_of(self, row: Invocation) -> str:
         """Return the deployment that the invocation is pinned to, or else the one at which it would begin."""
@@ -240,16 +258,23 @@ class Mover:
             old = catalog.resolve_at(origin.deployment_id, target.service, target.handler)
         except CatalogError:  # Its attempts fail with that error.
             old = None
-        if old is None or is_pinned(old):
+        is_waiting = self._is_waiting(row)
+        if old is None or (is_pinned(old) and not is_waiting):
             self._forget(invocation_id)
             return None
         stay = self._staying.get(row.id)
         if stay is None or stay.origin != origin:
             stay = self._keep(row, Stay(origin))
-        if (row.deployment and row.status is Status.INVOKED) or self._old_worker_may_continue(row, old.deployment):
+        is_running = row.status is Status.INVOKED and (row.deployment or is_waiting)
+        if is_running or self._old_worker_may_continue(row, old.deployment):
             return None
-        new = catalog.route(target, row.id)
-        if new.deployment.has_lost_workers and (successor := _successor(catalog, old.deployment, target.service)):
+        new = catalog.route(target, row.id, needs_ramp=_met_other_version(row))
+        if is_waiting and (new.deployment.id == row.deployment or (row.commands > 1 and is_pinned(old))):
+            assert row.last_failure is not None
+            self._refuse(row, old.deployment, row.last_failure.failure.message)
+        elif is_waiting and row.commands <= 1 and not new.deployment.has_lost_workers:
+            return _Move(row, new.deployment)
+        elif new.deployment.has_lost_workers and (successor := _successor(catalog, old.deployment, target.service)):
             has_service = any(each.name == target.service for each in successor.services)
             missing = f"handler {target.service}/{target.handler}" if has_service else f"service {target.service}"
             self._refuse(row, successor, f"it has no {missing}")
@@ -270,7 +295,7 @@ class Mover:
         connected, are_more_expected = self._sessions.connected(source.address)
         if row.may_have_detached_steps:
             return bool(connected) or are_more_expected
-        return any(not session.peer_is_draining for session in connected)
+        return not _met_other_version(row) and any(not session.peer_is_draining for session in connected)
 
     def _plan_check(self, row: Invocation, source: Deployment, target: Deployment, stay: Stay) -> _Move | None:
         connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
@@ -283,8 +308,9 @@ class Mover:
         if not able:
             return None
         session = min(able, key=lambda each: (each.is_held_up, len(each.streams)))
-        newer_fields = self._catalog().newer_fields.get(target.id, ())
-        is_rollback = _first_seen_ms(target) < _first_seen_ms(source)
+        lacked = self._catalog().newer_fields
+        newer_fields = fields_for_move(lacked.get(source.id, ()), lacked.get(target.id, ()))
+        is_rollback = target.first_seen_ms < source.first_seen_ms
         return _Move(row, target, session, request_frames(self._host, row, newer_fields, is_rollback=is_rollback))
 
     # ------------------------------------------------------------ moving
@@ -293,7 +319,7 @@ class Mover:
         row = move.row
         if move.session is not None and not await self._fits(move, move.session):
             return
-        source = self._catalog().deployments.get(row.deployment)
+        source = self._catalog().deployments.get(self._version_of(row) if self._is_waiting(row) else row.deployment)
         if source is None or not self._is_left(row) or self._old_worker_may_continue(row, source):
             return
         command = MoveInvocation(row.id, move.target.id, row.deployment, row.incarnation, row.attempt, row.commands)
@@ -308,8 +334,9 @@ class Mover:
             self.changed(now)  # It has had another attempt meanwhile.
             return
         self._forget(row.id)
-        self._processor.counts.moved += 1
-        self._unlogged[_name(source), _name(move.target)] += 1
+        if source.id != move.target.id:
+            self._processor.counts.moved += 1
+            self._unlogged[_name(source), _name(move.target)] += 1
         if row.may_have_detached_steps:
             self._stops.ended(source.address, row)
 
@@ -382,17 +409,19 @@ def has_same_shape(old: ResolvedHandler, new: ResolvedHandler) -> bool:
     return bool(shape) and (JOURNAL_SHAPE_METADATA, shape) in new.service.metadata
 
 
-def _first_seen_ms(version: Deployment) -> int:
-    """A version that was removed and has returned is created anew, but keeps the time at which it was the newest."""
-    return min(version.created_at_ms, version.newest_at_ms)
+def _met_other_version(row: Invocation) -> bool:
+    """Return whether the invocation's last attempt has failed at a value that was written for another version."""
+    return row.retry_count > 0 and row.last_failure is not None and row.last_failure.failure.code == NEWER_FIELD
 
 
 def _sources(catalog: Catalog) -> Iterator[str]:
-    """Yield the deployments that have lost their workers, and have a service that another one still serves."""
+    """Yield the deployments that have lost their workers, and have a service that another one serves or has renamed."""
     deployments = catalog.deployments.values()
     served = {service.name for each in deployments if not each.has_lost_workers for service in each.services}
     for deployment in deployments:
-        if deployment.has_lost_workers and any(service.name in served for service in deployment.services):
+        if deployment.has_lost_workers and (
+            any(service.name in served for service in deployment.services) or renaming_version(deployment, catalog.uses)
+        ):
             yield deployment.id
 
 
@@ -404,7 +433,7 @@ def _successor(catalog: Catalog, source: Deployment, service: str) -> Deployment
     if not is_replaced(source, catalog.uses):
         return None
     others = (catalog.services[each.name].deployment for each in source.services)
-    return next((each for each in others if not each.has_lost_workers), None)
+    return next((each for each in others if not each.has_lost_workers), renaming_version(source, catalog.uses))
 
 
 def _name(deployment: Deployment) -> str:

@@ -527,7 +527,7 @@ class Attempt:
         definition, environment = self._definition, self._environment
         journal, invocation = self._journal, self._invocation
         if opening.newer_fields:
-            invocation.newer_fields = list(opening.newer_fields)
+            invocation.newer_fields = [field for field in opening.newer_fields if not field.until_ms]
         if opening.awakeables:
             journal.skip_awakeables(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)

@@ -12,7 +12,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.newer_fields import DroppedField, check_fields
+from holdfast._handler.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
 from holdfast._values.changes import allowing_changes
@@ -22,6 +22,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
+from holdfast_proto.schemas import has_shape
 
 PATH_HEADER = "x-restate-ingress-path"
 _OUTPUT = MessageType.OUTPUT
@@ -32,8 +33,8 @@ def decode_arguments(
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
     arguments = _decode(definition, invocation, journal, opening)
-    if invocation.newer_fields and not isinstance(arguments, Outcome):
-        fields = [field for field in invocation.newer_fields if field.since_ms <= invocation.created_ms]
+    if opening.newer_fields and not isinstance(arguments, Outcome):
+        fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
         try:
             check_fields(fields, invocation.body, definition.resolved()[0].as_body(*arguments))
         except DroppedField as error:
@@ -55,15 +56,17 @@ def _decode(
         return parameters.decode(invocation.body)
     except InvalidValue as error:
         text = f"input of {definition.path} is not valid: {error}"
-    if not (journal.has_commands or opening.foreign_input):
+    is_foreign = opening.foreign_input or any(has_shape(each, invocation.body) for each in opening.other_inputs)
+    if not (journal.has_commands or is_foreign):
         return Outcome(error=TerminalError(text, code=400))
     # The input was accepted for other code. So the code has changed, and can be fixed.
     if parameters.error_name is None:
         with suppress(InvalidValue):
             return parameters.decode_earlier(invocation.body)
-    if not journal.has_commands:
-        text += ". The call may have been made for another version, and waits for a release that accepts it"
-    return Outcome(error=InvalidValue(text))
+    if journal.has_commands:
+        return Outcome(error=InvalidValue(text))
+    text += ". The call may have been made for another version, and waits for a release that accepts it"
+    return Outcome(error=ForeignValue(text))
 
 
 def _reported_error(invocation: Invocation) -> TerminalError:

@@ -1,4 +1,4 @@
-"""Keeps this code from acting on a value from which it has dropped a field that a newer version has added."""
+"""Keeps this code from acting on a value from which it has dropped a field that another version has."""
 
 from __future__ import annotations
 
@@ -12,14 +12,19 @@ from holdfast._values.wire import Decode
 from holdfast.errors import InvalidValue
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.schemas import HASHED, hashed_default
 
 T = TypeVar("T")
 _EMPTY: tuple[Any, ...] = ([], {})
 """What a field without a default in its schema may hold, since a default factory does not appear there."""
 
 
-class DroppedField(InvalidValue):
-    """The attempt fails, so that a version that has the field continues the invocation."""
+class ForeignValue(InvalidValue):
+    """A value was written for another version. The attempt fails, so that such a version continues the invocation."""
+
+
+class DroppedField(ForeignValue):
+    """This version would ignore a field."""
 
 
 def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) -> None:
@@ -38,7 +43,7 @@ def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) ->
             if is_named and _is_of_type(record, field.type) and not _is_default(member, field):
                 kind = "a type" if record.__class__ is dict else field.type
                 raise DroppedField(
-                    f"a value has the field `{name}`, which version {field.version} has added to {kind} and this "
+                    f"a value has the field `{name}`, which version {field.version} has in {kind} and this "
                     "version would ignore. The invocation continues on a version that has the field"
                 )
 
@@ -67,4 +72,6 @@ def _is_of_type(record: Any, title: str) -> bool:
 
 
 def _is_default(member: Any, field: ep.NewerField) -> bool:
+    if field.default.startswith(HASHED):
+        return hashed_default(member) == field.default
     return member == msgspec.json.decode(field.default) if field.default else member in _EMPTY

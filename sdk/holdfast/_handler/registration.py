@@ -48,6 +48,7 @@ class ServiceBase:
         self._interceptors = check_interceptors(self.options.get("interceptors", ()), name)
         self._handlers: dict[str, HandlerDefinition] = {}
         self._schedules: dict[str, ScheduleDefinition] = {}
+        self.store_id = ""  # Its entry in `RegisterRequest.stores`; set by Django's task backend.
 
     def __repr__(self) -> str:
         return f"<{self.type.value} {self.name}: {', '.join(self._handlers) or 'no handlers'}>"

@@ -60,7 +60,7 @@ class Membership:
         """The nodes that were up at the last poll; empty if the cluster does not say."""
         self.on_nodes: Callable[[], None] = lambda: None
         self._dialer = dialer
-        self._version, self._source, self._ramp = release
+        self._release, self._version = release, release.version
         self._manifest = manifest
         self._codec = codec
         self._connect = connect
@@ -118,8 +118,9 @@ class Membership:
                 await asyncio.wait_for(self._poll_now.wait(), POLL_SECONDS)
 
     async def _register(self, connection: Http2Protocol, target: str) -> None:
+        version, source, ramp, types, stores = self._release
         request = pb.RegisterRequest(
-            version=self._version, manifest=self._manifest, ramp=self._ramp, source=self._source
+            version=version, manifest=self._manifest, ramp=ramp, source=source, types=types, stores=dict(stores)
         )
         try:
             response = await self._call(connection, target, "Register", request, pb.RegisterResponse)
@@ -138,7 +139,7 @@ class Membership:
         self._report_share(response)
 
     def _report_share(self, response: pb.RegisterResponse) -> None:
-        stated = FULL_SHARE if self._ramp is None else self._ramp
+        stated = FULL_SHARE if self._release.ramp is None else self._release.ramp
         if not response.HasField("share"):
             if stated < FULL_SHARE:
                 logger.warning("the cluster runs an earlier release, which has no ramps and ignores this worker's")

@@ -29,11 +29,13 @@ _OWN_PACKAGES = frozenset({"holdfast", "holdfast_proto", "holdfast_cluster"})
 
 
 class Release(NamedTuple):
-    """How a worker registers: its version, the hash of its source if the version is computed, and its ramp."""
+    """How a worker registers: its version, the hash of its source if that is computed, and more; see worker.proto."""
 
     version: str
     source: str = ""
     ramp: int | None = None
+    types: str = ""
+    stores: tuple[tuple[str, str], ...] = ()
 
 
 def default_version(manifest: ep.DiscoverResponse, functions: Iterable[Callable[..., object]]) -> str:
@@ -131,9 +133,9 @@ def _app_files(name: str, app_packages: set[str]) -> Iterator[tuple[Path, str]]:
     if spec is None:
         return
     folders = [Path(each) for each in spec.submodule_search_locations or ()]
-    if spec.origin is not None and spec.origin.endswith(".py") and _is_in_app(top, Path(spec.origin), app_packages):
+    if spec.origin is not None and spec.origin.endswith(".py") and is_in_app(top, Path(spec.origin), app_packages):
         yield Path(spec.origin), top if folders else ""
-    folders, package = [folder for folder in folders if _is_in_app(top, folder, app_packages)], top
+    folders, package = [folder for folder in folders if is_in_app(top, folder, app_packages)], top
     for part in parts:
         for folder in folders:
             if (file := folder / part / "__init__.py").is_file():
@@ -143,7 +145,7 @@ def _app_files(name: str, app_packages: set[str]) -> Iterator[tuple[Path, str]]:
         folders, package = [folder / part for folder in folders], f"{package}.{part}"
 
 
-def _is_in_app(top: str, path: Path, app_packages: set[str]) -> bool:
+def is_in_app(top: str, path: Path, app_packages: set[str]) -> bool:
     """Return whether a file of the top-level package ``top`` belongs to the app, rather than to Python or a library."""
     if top and top in app_packages:
         return True

@@ -22,17 +22,17 @@ MODULE = "services"
 """The module or package of an app that defines its services."""
 
 
-def find_services(group: str | None = None) -> list[ServiceBase]:
+def find_services(group: str | None = None, *, with_stores: bool = False) -> list[ServiceBase]:
     """Return the services in the installed apps' ``services`` modules, and one for each Holdfast backend in TASKS.
 
-    A worker group serves nothing but the tasks of its queues.
+    A worker group serves nothing but the tasks of its queues. For ``with_stores``, see `task_services`.
     """
     modules = _modules() if group is None else ()
     found = [value for module in modules for value in vars(module).values() if issubclass(type(value), ServiceBase)]
     if _has_task_backend():
         from holdfast.django.tasks import task_services  # Django 5.2 has no tasks unless the backport is installed.
 
-        found += task_services(group)
+        found += task_services(group, with_stores=with_stores)
     return list(dict.fromkeys(found))
 
 

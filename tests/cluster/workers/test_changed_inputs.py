@@ -7,12 +7,13 @@ import pytest
 
 from holdfast import Client, Context, ObjectContext, Service, TerminalError, VirtualObject
 from tests.cluster.real_node import start_node
-from tests.cluster.workers.helpers import soon, worker
+from tests.cluster.workers.helpers import command, soon, worker
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    started = start_node(tmp_path_factory.mktemp("inputs"), "--set", "workers.grace=1s", "--set", "node.partitions=1")
+    settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s", "--set", "node.partitions=1"
+    started = start_node(tmp_path_factory.mktemp("inputs"), *settings)
     yield started
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
@@ -156,3 +157,51 @@ async def test_a_call_with_a_new_parameter_waits_if_it_was_accepted_before_the_r
             await soon(lambda: "unknown `discount`" in node.done("invocations", "why", sent.id), "it was read")
         async with worker(node, "bills-3", new):
             assert await sent.result() == 80
+
+
+def billing(name, *, is_new):
+    """Return a release in which handlers with one and two parameters have gained one, or not yet."""
+    service = Service(name)
+
+    async def one(ctx: Context, price: int) -> int:
+        return price
+
+    async def two(ctx: Context, price: int, count: int) -> int:
+        return price * count
+
+    async def three(ctx: Context, price: int, count: int, discount: int = 0) -> int:
+        return price * count - discount
+
+    for handler, function in zip("bc", (two, three) if is_new else (one, two), strict=True):
+        service.handler(name=handler)(function)
+    return service
+
+
+NEW_CALLS = {"b": {"price": 4, "count": 2}, "c": {"price": 5, "count": 2, "discount": 2}}
+
+
+async def test_calls_with_a_new_parameter_run_on_the_ramp_or_are_stranded_by_a_rollback(node):
+    def stranded():
+        troubles = node.cli("status", "--json").json["troubles"]
+        return {each["handler"] for each in troubles if (each["kind"], each["service"]) == ("stranded", "tills")}
+
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "tills-1", billing("tills", is_new=False)):
+            async with worker(node, "tills-2", billing("tills", is_new=True), ramp=1):
+                assert [await client.call_by_name("tills", *each) for each in NEW_CALLS.items()] == [8, 8]
+                await command(node, "workers", "rollback", "tills-1")
+                sent = [await client.send_by_name("tills", *each) for each in NEW_CALLS.items()]
+                for invalid in (("b", {"price": 4}), ("c", {"price": 5, "count": 2, "colour": 2})):
+                    with pytest.raises(TerminalError, match="is not valid"):
+                        await client.call_by_name("tills", *invalid)
+                await soon(lambda: stranded() == set(NEW_CALLS), "they are stranded")
+            await soon(lambda: node.cli("deployments", "remove", deployment_of(node, "tills-2")).code == 0, "removed")
+            await command(node, "invocations", "resume", sent[0].id)
+        async with worker(node, "tills-3", billing("tills", is_new=True)):
+            assert [await each.result() for each in sent] == [8, 8]
+
+
+def deployment_of(node, version):
+    return next(
+        each["deployment"]["id"] for each in node.json("workers", "list")["versions"] if each["version"] == version
+    )

@@ -1,14 +1,17 @@
 """Old code never acts on a value from which it has dropped a field that a newer version has added."""
 
 import asyncio
+import json
 from dataclasses import field, make_dataclass
+from typing import TypedDict
 
 import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
-from holdfast import Client, Context, ObjectContext, Service, VirtualObject
+from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject
 from holdfast._handler.newer_fields import DroppedField, check_fields
+from holdfast._worker.named_types import named_types
 from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
@@ -86,9 +89,7 @@ async def test_what_a_canary_has_written_waits_after_its_rollback_for_a_release_
             await soon(lambda id=each.id: "`discount`" in node.done("invocations", "why", id), "it waits")
         await soon(lambda: "`discount`" in node.cli("status").out.partition(begun.id)[2], "it is stranded")
         async with worker(node, "back-3", *shop("back", NEW)):
-            assert [await each.result() for each in (unbegun, idle, begun)] == [80] * 3
-            await command(node, "invocations", "resume", total.id, "--on", "latest")
-            assert await total.result() == 80
+            assert [await each.result() for each in (unbegun, idle, begun, total)] == [80] * 4
 
 
 async def test_a_sleeper_moves_to_a_version_that_has_added_a_field_with_a_default(node):
@@ -155,7 +156,128 @@ async def test_a_model_is_guarded_wherever_it_is_nested_and_under_each_spelling_
         assert dict(zip(bodies, results, strict=True)) == dict.fromkeys(bodies, True)
 
 
+def stranded(node):
+    """Return the reasons of the stranded invocations by handler, and check the exit code of the status."""
+    shown = node.cli("status", "--json")
+    found = [each for each in shown.json["troubles"] if each["kind"] == "stranded"]
+    assert shown.code == bool(found)
+    return {f"{each['service']}/{each['handler']}": each["reason"] for each in found}
+
+
+async def test_a_revert_under_a_new_name_drops_no_field(node):
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "revert-1", *shop("revert", OLD)):
+            pass
+        async with worker(node, "revert-2", *shop("revert", NEW)):
+            await client.call_by_name("revert-cart", "keep", REDUCED, key="a")
+            begun = await client.send_by_name("revert", "pay_later", {"orders": [REDUCED], "note": "x"})
+            await soon(lambda: "signal 'go'" in node.done("invocations", "why", begun.id), "it has begun")
+        async with worker(node, "revert-3", *shop("revert", OLD)):
+            await client.signal(begun.id, "go", "now")
+            total = await client.send_by_name("revert-cart", "total", key="a")
+            late = await client.send_by_name("revert", "pay", REDUCED)
+            assert await client.call_by_name("revert", "pay", {"name": "tea"}) == 100
+            expected = {"revert/pay", "revert/pay_later", "revert-cart/total"}
+            await soon(lambda: expected <= stranded(node).keys(), "all three are stranded")
+        async with worker(node, "revert-4", *shop("revert", NEW)):
+            assert [await each.result() for each in (begun, total, late)] == [80] * 3
+
+
+async def test_a_removed_field_stops_only_the_invocations_from_before(node):
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "gone-1", *shop("gone", NEW)):
+            await client.call_by_name("gone-cart", "keep", REDUCED, key="a")
+            begun = await client.send_by_name("gone", "pay_later", {"orders": [REDUCED], "note": "x"})
+            await soon(lambda: "signal 'go'" in node.done("invocations", "why", begun.id), "it has begun")
+        accepted = await client.send_by_name("gone", "pay", REDUCED)
+        async with worker(node, "gone-2", *shop("gone", OLD)):
+            await client.signal(begun.id, "go", "now")
+            assert await client.call_by_name("gone-cart", "total", key="a") == 100
+            assert await client.call_by_name("gone", "pay", REDUCED) == 100
+            await soon(lambda: {"gone/pay", "gone/pay_later"} <= stranded(node).keys(), "both are stranded")
+        async with worker(node, "gone-1", *shop("gone", NEW)):
+            assert [await each.result() for each in (begun, accepted)] == [80] * 2
+
+
+def counter(name, kind):
+    """Return an object that has ``kind`` only in its state."""
+    cart, has_field = VirtualObject(name), kind is NEW
+
+    @cart.handler
+    async def total(ctx: ObjectContext) -> int:
+        return price(await ctx.get("order", kind))
+
+    @cart.handler
+    async def is_new(ctx: ObjectContext) -> bool:
+        return has_field
+
+    if has_field:
+
+        @cart.handler
+        async def reduce(ctx: ObjectContext) -> None:
+            ctx.set("order", kind("tea", 20))
+
+    return cart
+
+
+async def test_a_call_that_meets_state_of_the_ramp_moves_there_and_frees_its_key(node):
+    async with (
+        worker(node, "state-1", counter("state", OLD)),
+        worker(node, "state-2", counter("state", NEW), ramp=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        await client.call_by_name("state", "reduce", key="a")
+        assert await client.call_by_name("state", "total", key="a") == 80
+        assert not await client.call_by_name("state", "is_new", key="a")
+
+
+async def test_an_operators_rollback_drops_no_field_and_no_retry_policy_ends_the_wait(node):
+    def release(kind):
+        service = Service("chosen", retry=RetryPolicy(max_attempts=1), on_max_attempts="kill")
+
+        @service.handler
+        async def pay(ctx: Context, order: kind) -> int:
+            return price(order)
+
+        return service
+
+    async with (
+        worker(node, "chosen-1", release(OLD)),
+        worker(node, "chosen-2", release(NEW)),
+        Client(node.address) as client,
+        asyncio.timeout(120),
+    ):
+        await command(node, "workers", "rollback", "chosen-1")
+        sent = await client.send_by_name("chosen", "pay", REDUCED)
+        await soon(lambda: "`discount`" in stranded(node).get("chosen/pay", ""), "it is stranded")
+        await command(node, "workers", "promote", "chosen-2")
+        assert await sent.result() == 80
+        await soon(lambda: "chosen/pay" not in stranded(node), "it is no longer reported")
+
+
+def test_a_worker_declares_the_types_that_its_code_names_without_their_texts():
+    settings = make_dataclass("Settings", [("password", str, field(default="hunter2"))])
+
+    note = TypedDict("note", {"text": str})  # noqa: UP013
+
+    async def handler(ctx):
+        return lambda: (settings(), helper())
+
+    def helper():
+        return list[NEW], note
+
+    declared = json.loads(named_types([handler]))
+    assert declared["Order"] == {"name": "", "discount": "0"}
+    assert declared["note"] == {"text": ""}
+    assert "hunter2" not in declared["Settings"]["password"]
+    fields = [ep.NewerField(type="Order", name="password", default=declared["Settings"]["password"])]
+    check_fields(fields, b'{"name": "tea", "password": "hunter2"}', OLD("tea"))
+    with pytest.raises(DroppedField):
+        check_fields(fields, b'{"name": "tea", "password": "other"}', OLD("tea"))
+
+
 def test_the_error_for_a_typed_dict_does_not_name_another_type():
     fields = [ep.NewerField(type="Line", name="discount", default="0", version="2")]
-    with pytest.raises(DroppedField, match="has added to a type and"):
+    with pytest.raises(DroppedField, match="has in a type and"):
         check_fields(fields, b'{"name": "tea", "discount": 20}', {"name": "tea"})

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.catalog.registration import number_revisions_of_return
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _service_differences, plan_version
@@ -232,3 +233,53 @@ def test_a_version_admits_workers_whose_sdk_also_reports_the_name_of_a_tools_par
 
     assert not differences((PARAMETER_METADATA, "order"))
     assert differences(("team", "shop"))
+
+
+DAY_MS = 24 * 3_600_000
+
+
+def release(rows, number, at_ms, *fields, title="Order"):
+    """Register a version whose handler takes these fields, or parameters if ``title`` is empty, and stop the others."""
+    schema = {**({"title": title} if title else {}), "properties": {name: {"default": 0} for name in fields}}
+    offered = service()
+    handler = replace(offered.handlers[0], input=c.PayloadRule(json_schema=json.dumps(schema)))
+    manifest = SimpleNamespace(
+        sdk="sdk",
+        http=None,
+        min_protocol_version=PROTOCOL_VERSION,
+        max_protocol_version=PROTOCOL_VERSION,
+        services=(replace(offered, handlers=(handler,)),),
+    )
+    row = plan_version(Catalog.of(rows), WorkerOffer(str(number), manifest), str(number), at_ms).deployment
+    return [*(stopped(each, at_ms) for each in rows), replace(row, revisions=(number,))]
+
+
+def stopped(row, at_ms):
+    return replace(row, use=replace(row.use, vacant_since_ms=row.use.vacant_since_ms or at_ms))
+
+
+def kept(rows, now_ms):
+    presence = Presence(grace_ms=1, remove_after_ms=1)
+    presence.observe(rows, [each.id for each in rows if not each.has_lost_workers], now_ms - 1)
+    removed = presence.removable({each.id: each for each in rows}, now_ms)
+    return [each for each in rows if each not in removed]
+
+
+@pytest.mark.parametrize(("days", "is_revert"), [(6, True), (8, False)])
+def test_a_field_is_remembered_over_later_releases_and_for_good_if_it_was_reverted(days, is_revert):
+    rows = release(release([], 1, 1, "name"), 2, DAY_MS, "name", "discount")
+    rows = kept(release(rows, 3, 2 * DAY_MS, "name", "discount"), 3 * DAY_MS)
+    ended_ms = (1 + days) * DAY_MS
+    rows = kept(release(release(rows, 4, ended_ms, "name"), 5, 20 * DAY_MS, "name"), 21 * DAY_MS)
+    assert [each.id for each in rows] == ["3", "5"]
+    (field,) = Catalog.of(rows).newer_fields["5"]
+    assert (field.name, field.since_ms, field.until_ms) == ("discount", DAY_MS, 0 if is_revert else ended_ms)
+    assert len(kept(rows, 200 * DAY_MS)) == 1 + is_revert
+
+
+def test_a_parameter_that_was_rolled_back_is_remembered_until_the_next_release_and_by_it():
+    old, new = release(release([], 1, 1, "a", "b", title=""), 2, DAY_MS, "a", "b", "c", title="")
+    rows = kept([replace(old, use=c.VersionUse()), stopped(new, 2 * DAY_MS)], 3 * DAY_MS)
+    assert [each.id for each in rows] == ["1", "2"]
+    (last,) = kept(release(rows, 3, 4 * DAY_MS, "a", "b", title=""), 5 * DAY_MS)
+    assert changed_at_ms(last, "shop", "buy") == 4 * DAY_MS

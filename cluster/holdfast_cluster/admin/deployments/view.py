@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from holdfast_partition_processor.catalog.catalog import Catalog, RegisteredService, Settings
 from holdfast_partition_processor.catalog.handler_options import affects
 from holdfast_partition_processor.catalog.in_use import revisions_of
+from holdfast_partition_processor.catalog.newer_fields import TYPES_METADATA
 from holdfast_partition_processor.catalog.schedule_options import schedule_message
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.model.command import (
@@ -60,7 +61,7 @@ def deployment_message(catalog: Catalog, deployment: Deployment) -> admin_pb2.De
             )
             for service, revision in zip(deployment.services, revisions_of(deployment), strict=True)
         ],
-        metadata=dict(deployment.metadata),
+        metadata={key: value for key, value in deployment.metadata if key != TYPES_METADATA},
         http=None if deployment.http is None else _http(deployment.http),
     )
 

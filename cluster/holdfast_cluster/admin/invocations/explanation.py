@@ -130,7 +130,7 @@ def _causes(
 
 def _stranded_cause(row: Invocation, stay: Stay) -> Cause:
     text = f"it is stranded: it can't continue {stay.reason}"
-    remedy = "deploy a release that fits, which takes it by itself, or start a worker of its own version"
+    remedy = "deploy a release that fits, which takes it by itself, or start a worker of the version it was made for"
     if row.cancelled_ms:
         text, remedy = f"it was cancelled, but {text}", f"{remedy}; only then can it undo its work"
     if row.status is Status.PAUSED:

@@ -111,8 +111,8 @@ def _fail_if_stranded(troubles: Sequence[admin_pb2.Trouble]) -> None:
 
     if count := sum(each.invocations for each in troubles if each.kind == admin_pb2.Trouble.STRANDED):
         what = "1 invocation is" if count == 1 else f"{count:,} invocations are"
-        next_step = "deploy a release that fits their journals, or start a worker of their version"
-        raise CommandFailed(f"{what} stranded on a version without workers", next_step=next_step)
+        next_step = "deploy a release that fits them, or start a worker of the version that they were made for"
+        raise CommandFailed(f"{what} stranded", next_step=next_step)
 
 
 def _print_troubles(troubles: Sequence[admin_pb2.Trouble]) -> None:

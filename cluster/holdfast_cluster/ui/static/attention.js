@@ -102,7 +102,7 @@ function stranded({ service, handler, address, deployment_id, invocations: n, in
 		filter = new URLSearchParams({ deployment: deployment_id, service, handler });
 	const to = n === 1 ? `invocations/${invocation_id}` : `invocations?${filter}&${UNFINISHED_FILTER}`;
 	const title = [link(to, {}, h("b", name)), n === 1 ? " is" : `: ${number(n)} are`, " stranded on ", h("b", address), lasts];
-	const why = h("span.whole", `That version has no worker, and the work can't continue ${reason}`);
+	const why = h("span.whole", `The work can't continue ${reason}`);
 	return item(`stranded ${address} ${name}`, ALARM, title, why, button("deployments", "Deployments"));
 }
 

@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.newer_fields import DroppedField
+from holdfast._handler.newer_fields import ForeignValue
 from holdfast._handler.runners.loop import BusyLoop
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
@@ -188,7 +188,7 @@ def error_message(
             related_command_type=error.command_type,
         )
     message = pb.ErrorMessage(
-        code=NEWER_FIELD if isinstance(error, DroppedField) else FAILED,
+        code=NEWER_FIELD if isinstance(error, ForeignValue) else FAILED,
         message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
         stacktrace=utf8_safe(format_traceback(error)[-STACKTRACE_CHARACTERS_MAX:]),
         next_retry_delay=retry_ms,
@@ -198,6 +198,8 @@ def error_message(
             message.next_retry_delay = error.after_ms
         if error.pause:
             message.behavior = pb.PAUSE
+    elif isinstance(error, ForeignValue):
+        message.behavior = pb.KEEP_TRYING  # No retry policy may end work that only waits for a release.
     elif is_programming_error(error):
         message.behavior = pb.PAUSE if pauses else pb.FAIL
     if step is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlencode
 
@@ -16,7 +17,7 @@ from django.utils import timezone
 from holdfast.django import outbox
 from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, normalize_json, signals, task_backends
 from holdfast.django.tasks.options import parse_options
-from holdfast.django.tasks.origin import Origin, accepts, project_id
+from holdfast.django.tasks.origin import Origin, accepts, project_id, store_id
 from holdfast.service import Service
 
 TASK_ATTRIBUTE_CHARACTERS_MAX = 200
@@ -101,13 +102,29 @@ class Backend(BaseTaskBackend):
 
         return TaskRunner(self.alias, self._options, type(self), group).service
 
+    def services(self, group: str | None, *, with_store: bool) -> list[Service]:
+        """Return `service`, and one for each former name. ``with_store`` queries the database for its id."""
+        from holdfast.django.tasks.runner import TaskRunner
+
+        former = [replace(self._options, service=name) for name in self._options.former_services]
+        runners = [TaskRunner(self.alias, options, type(self), group, is_former=True) for options in former]
+        services = [self.service(group), *(runner.service for runner in runners)]
+        store = store_id(self.alias, self._options.database, group) if with_store else ""
+        for service in services:
+            service.store_id = store
+        return services
+
 
 def priority_level(priority: int) -> int:
     """Map Django's priority, from 100 (first) to -100, to Holdfast's, from 1 (first) to 5."""
     return 1 + sum(priority < lowest for lowest in (50, 1, 0, -49))
 
 
-def task_services(group: str | None = None) -> list[Service]:
-    """Return a service for each Holdfast backend in the setting TASKS, or for each that has the worker group."""
+def task_services(group: str | None = None, *, with_stores: bool = False) -> list[Service]:
+    """Return a service for each Holdfast backend in the setting TASKS, or for each that has the worker group.
+
+    With ``with_stores``, the databases are queried, so that the cluster can tell this project's workers from another's.
+    """
     backends = [backend for backend in task_backends.all() if isinstance(backend, Backend)]
-    return [backend.service(group) for backend in backends if group is None or group in backend.worker_groups]
+    chosen = [backend for backend in backends if group is None or group in backend.worker_groups]
+    return [service for backend in chosen for service in backend.services(group, with_store=with_stores)]

@@ -27,6 +27,8 @@ class BackendOptions:
     retention: timedelta
     group_of_queue: Mapping[str, str]
     """The worker group that serves a queue. The ordinary workers serve the queues that are not listed."""
+    former_services: tuple[str, ...]
+    """Earlier values of `service`, under which tasks may still wait."""
 
     @property
     def groups(self) -> list[str]:
@@ -44,6 +46,7 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
     """
     defaults: dict[str, Any] = {
         "SERVICE": f"django-tasks.{alias}",
+        "FORMER_SERVICES": (),
         "DATABASE": DEFAULT_DB_ALIAS,
         "CONCURRENCY": 16,
         "RETRY": RetryPolicy(max_attempts=1),
@@ -60,6 +63,9 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
             raise ValueError(f"CONCURRENCY must be a positive integer, got {options['CONCURRENCY']!r}")
         if not isinstance(options["RETRY"], RetryPolicy):
             raise TypeError(f"RETRY must be a holdfast.RetryPolicy, got {options['RETRY']!r}")
+        former = options["FORMER_SERVICES"]
+        if not isinstance(former, list | tuple) or options["SERVICE"] in former:
+            raise ValueError(f"FORMER_SERVICES must be a list of names other than SERVICE, got {former!r}")
         parsed = BackendOptions(
             service=check_service_name(options["SERVICE"]),
             database=options["DATABASE"],
@@ -67,6 +73,7 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
             retry=options["RETRY"],
             retention=timedelta(milliseconds=to_ms(options["RETENTION"], "RETENTION")),
             group_of_queue=_group_of_queue(options["WORKER_GROUPS"], queues),
+            former_services=tuple(dict.fromkeys(map(check_service_name, former))),
         )
         for group in parsed.groups:
             check_service_name(parsed.service_of(group))

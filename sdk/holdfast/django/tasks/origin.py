@@ -7,18 +7,25 @@ belong to another release.
 
 from __future__ import annotations
 
+import hashlib
 import inspect
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, connections
+from django.db.migrations.recorder import MigrationRecorder
 from django.utils.crypto import salted_hmac
+
+logger = logging.getLogger("holdfast.django.tasks")
 
 _PROJECT_HEADER = "x-django-project"
 _ARGUMENTS_HEADER = "x-django-arguments-fit"
 _PROJECT_DIGITS = 16
+_TABLE_MIGRATION = "0002_task_record"
 
 
 @dataclass(frozen=True)
@@ -48,6 +55,25 @@ def project_id(backend: str, database: str) -> str:
     except ImproperlyConfigured:  # Django needs no key until something is signed.
         secret = ""
     return str(salted_hmac(_PROJECT_HEADER, repr(place), secret, algorithm="sha256").hexdigest()[:_PROJECT_DIGITS])
+
+
+def store_id(backend: str, database: str, group: str | None) -> str:
+    """Return an id of the records that a service runs, or an empty string if the database can't tell.
+
+    It comes from the time at which the table was created. Unlike `project_id`, it is the same through any connection,
+    with any secret key, and in a restored database, so the cluster may refuse a worker for it.
+    """
+    try:
+        created = MigrationRecorder(connections[database]).migration_qs.filter(app="holdfast", name=_TABLE_MIGRATION)
+        applied = created.values_list("applied", flat=True).first()
+    except Error as error:
+        logger.warning("the cluster can't check that no other project has this worker's SERVICE: %s", error)
+        return ""
+    if applied is None:
+        return ""
+    # Minutes and hours depend on the settings for time zones.
+    text = repr((backend, group, applied.second, applied.microsecond))
+    return hashlib.sha256(text.encode()).hexdigest()[:_PROJECT_DIGITS]
 
 
 def accepts(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

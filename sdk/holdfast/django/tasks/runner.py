@@ -101,10 +101,12 @@ class WrongWorker(Exception):
 class TaskRunner:
     """A service of a backend, with its handlers and steps: that of a worker group, or of the ordinary workers.
 
-    ``sender`` is the sender of Django's task signals.
+    ``sender`` is the sender of Django's task signals. The service of a former name has no schedules.
     """
 
-    def __init__(self, alias: str, options: BackendOptions, sender: type, group: str | None = None) -> None:
+    def __init__(
+        self, alias: str, options: BackendOptions, sender: type, group: str | None = None, *, is_former: bool = False
+    ) -> None:
         self._alias = alias
         self._options = options
         self._sender = sender
@@ -119,10 +121,13 @@ class TaskRunner:
         if group is not None:
             return  # The ordinary workers do the maintenance, so a group needs workers only while it has tasks.
         self._reconcile_handler = service.handler(self.reconcile)
-        service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)
-        service.schedule(service.handler(self.purge), every=MAINTENANCE_INTERVAL)
+        purge_handler = service.handler(self.purge)
         if options.groups:
             self._reconcile_group_handler = service.handler(self.reconcile_group)
+        if is_former:
+            return
+        service.schedule(self._reconcile_handler, every=MAINTENANCE_INTERVAL)
+        service.schedule(purge_handler, every=MAINTENANCE_INTERVAL)
         for each in options.groups:
             service.schedule(
                 self._reconcile_group_handler,

@@ -64,7 +64,7 @@ class Command(BaseCommand):
             os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
         try:
             group = options["group"]
-            found = find_services(group)
+            found = find_services(group, with_stores=True)
             if not found and group is not None:
                 raise CommandError(f"no backend in TASKS has the group {group!r} in its OPTIONS['WORKER_GROUPS']")
             if not found:

@@ -1,0 +1,106 @@
+"""Reads the JSON schemas by which nodes and workers compare the types of two versions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple, cast
+
+Fields = Mapping[str, str]
+"""By name, the JSON of each field's default, which is empty if it has none."""
+HASHED = "#"
+"""The start of a default that is given as a hash."""
+_CLASSES: Mapping[str, tuple[type, ...]] = {
+    "object": (dict,),
+    "array": (list,),
+    "string": (str,),
+    "integer": (int, float),
+    "number": (int, float),
+    "boolean": (bool,),
+    "null": (type(None),),
+}
+
+
+class Records(NamedTuple):
+    root: str  # The name of the type that the schema describes; empty unless that is a record.
+    types: Mapping[str, Fields]
+
+
+def hashed_default(value: Any) -> str:
+    return HASHED + hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def has_shape(text: str, body: bytes) -> bool:
+    """Return whether a body has the JSON types and the members that a handler's input schema asks for.
+
+    Other constraints are not checked. An empty schema stands for a handler that takes no input, or any.
+    """
+    if not text:
+        return True
+    try:
+        schema, value = json.loads(text), json.loads(body or b"{}")
+        is_parameter_list = "properties" in schema and "title" not in schema
+        if is_parameter_list and any(name not in schema["properties"] for name in value):
+            return False
+        return not body or _fits(schema, value, schema.get("$defs", {}))
+    except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
+        return False
+
+
+def _fits(schema: Any, value: Any, definitions: Any) -> bool:
+    if schema.__class__ is bool:
+        return bool(schema)
+    if "$ref" in schema:
+        return _fits(definitions.get(schema["$ref"].rpartition("/")[2], True), value, definitions)
+    if choices := schema.get("anyOf") or schema.get("oneOf"):
+        return any(_fits(each, value, definitions) for each in choices)
+    names: Any = schema.get("type", list(_CLASSES))
+    if not any(value.__class__ in _CLASSES.get(name, ()) for name in ([names] if names.__class__ is str else names)):
+        return False
+    if value.__class__ is list:
+        return "prefixItems" in schema or all(_fits(schema.get("items", True), each, definitions) for each in value)
+    if value.__class__ is not dict:
+        return True
+    members, others = schema.get("properties", {}), schema.get("additionalProperties", True)
+    return all(name in value for name in schema.get("required", ())) and all(
+        _fits(members.get(name, others), each, definitions) for name, each in value.items()
+    )
+
+
+@lru_cache(maxsize=4_096)
+def records_of(text: str) -> Records:
+    """Return the record types in a schema; none if it can't be read."""
+    try:
+        schema = json.loads(text)
+        inline = {each["title"]: each for each in _parts(schema) if "properties" in each and "title" in each}
+        records = {**inline, schema.get("title", ""): schema, **schema.get("$defs", {})}
+        types = {key: _fields_of(each) for key, each in records.items() if key and "properties" in each}
+        root = schema.get("$ref", "").rpartition("/")[2] or schema.get("title", "")
+    except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
+        return Records("", {})
+    names = {key: str(records[key].get("title", key)) for key in types}
+    return Records(names.get(root, ""), {names[key]: fields for key, fields in types.items()})
+
+
+def _parts(schema: Any) -> Iterator[Any]:
+    """Yield a schema and all that it contains. A pydantic model in another type stands in place, not in ``$defs``."""
+    if not issubclass(schema.__class__, dict):  # A schema may also be true or false.
+        return
+    yield schema
+    for keyword in ("items", "additionalProperties"):
+        yield from _parts(schema.get(keyword))
+    for keyword in ("anyOf", "oneOf", "allOf", "prefixItems"):
+        for each in schema.get(keyword, ()):
+            yield from _parts(each)
+    for keyword in ("properties", "patternProperties", "$defs"):
+        for each in schema.get(keyword, {}).values():
+            yield from _parts(each)
+
+
+def _fields_of(record: Any) -> Fields:
+    return {
+        name: json.dumps(cast("Any", each)["default"]) if isinstance(each, dict) and "default" in each else ""
+        for name, each in record["properties"].items()
+    }

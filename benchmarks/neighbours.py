@@ -38,6 +38,8 @@ PLANNED_AT_ONCE = 1_000
 PLANNING_MARGIN = 2.0
 """The timers are due after this many times the time that planning them is expected to take."""
 SMALL_CALL_INTERVAL_SECONDS = 0.02
+SMALL_CALLS_AT_ONCE = 32
+"""Further calls wait for a thread, and that time counts."""
 WORKFLOWS = 4
 SETTLE_SECONDS = 3.0
 """Longer than the time until a write-back, which may disturb the cluster after the workflows have ended."""
@@ -45,9 +47,9 @@ REQUEST_SECONDS_MAX = 120.0
 Figures = dict[str, float]
 
 
-def post(address: str, path: str, body: bytes = b"") -> tuple[bytes, float]:
-    """Return the response and the seconds that it took. Raises OSError, also for a refusal."""
-    started = time.perf_counter()
+def post(address: str, path: str, body: bytes = b"", started: float = 0.0) -> tuple[bytes, float]:
+    """Return the response and the seconds since ``started``, by default now. Raises OSError, also for a refusal."""
+    started = started or time.perf_counter()
     request = urllib.request.Request(f"http://{address}/{path}", body, {"content-type": "application/json"})
     with urllib.request.urlopen(request, timeout=REQUEST_SECONDS_MAX) as response:
         return response.read(), time.perf_counter() - started
@@ -96,12 +98,12 @@ def large_values(cluster: Cluster, megabytes: float, rounds: int) -> Figures:
     large: list[Future[tuple[bytes, float]]] = []
     small: list[Future[tuple[bytes, float]]] = []
     addresses = cycle(cluster.http)
-    with ThreadPoolExecutor(1_000) as pool:
+    with ThreadPoolExecutor(WORKFLOWS + SMALL_CALLS_AT_ONCE) as pool:
         for _ in range(rounds):
             paths = [f"convert/{len(large) + number}/run" for number in range(WORKFLOWS)]
             large += [pool.submit(post, cluster.http[0], path, document) for path in paths]
             while not all(each.done() for each in large):
-                small.append(pool.submit(post, next(addresses), "shop/greet"))
+                small.append(pool.submit(post, next(addresses), "shop/greet", started=time.perf_counter()))
                 time.sleep(SMALL_CALL_INTERVAL_SECONDS)
             time.sleep(SETTLE_SECONDS)
     waits = sorted(each.result()[1] for each in small if not is_refused(each))

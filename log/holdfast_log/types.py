@@ -207,6 +207,9 @@ class PartitionLog(Protocol):
         anything.
         """
 
+    def announce(self, size: int) -> None:
+        """Warn the other nodes that this one is about to process ``size`` bytes without a pause."""
+
     def confirm_read(self, done: Callable[[LogError | None], None]) -> None:
         """Call ``done`` once this replica has delivered every entry that was acknowledged before this call.
 

@@ -99,12 +99,15 @@ class Batch(_message.Message):
     CHECKSUM_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
     FRAGMENTED_FIELD_NUMBER: _builtins.int
+    ANNOUNCED_BYTES_FIELD_NUMBER: _builtins.int
     refusal: _builtins.str
     """over plain TCP, the reason for closing the connection; gRPC uses the status instead"""
     sealed: _builtins.bytes
     """over gRPC with checksums: a serialised Batch; only `checksum` is set besides"""
     checksum: _builtins.int
     """the CRC32C of `sealed`; over plain TCP the checksum is in the frame"""
+    announced_bytes: _builtins.int
+    """only in a Batch without messages: the sender is about to process this much at once"""
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
@@ -129,10 +132,11 @@ class Batch(_message.Message):
         checksum: _builtins.int = ...,
         fragment: Global___Fragment | None = ...,
         fragmented: _abc.Iterable[_builtins.int] | None = ...,
+        announced_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "fragment", b"fragment", "fragmented", b"fragmented", "hello", b"hello", "messages", b"messages", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced_bytes", b"announced_bytes", "checksum", b"checksum", "fragment", b"fragment", "fragmented", b"fragmented", "hello", b"hello", "messages", b"messages", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

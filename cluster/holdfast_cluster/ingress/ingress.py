@@ -564,6 +564,7 @@ class Ingress:
         if size < len(_INPUT_OF_SIZE):
             entry = headers + _INPUT_OF_SIZE[size] + body
         else:
+            self.router.announce(size)
             entry = b"".join((headers, value_prefix(size), body))
         self._check_size(size, len(entry), "the headers")
         if idempotency_key is not None:

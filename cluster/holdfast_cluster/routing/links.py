@@ -80,6 +80,10 @@ class Links:
         # A parcel pairs a message with the number of its Raft group; here the channel takes that place.
         return self._transport.send(node, [Parcel(channel, message)])
 
+    def announce(self, size: int) -> None:
+        """See `Transport.announce`."""
+        self._transport.announce(size)
+
     async def close(self) -> None:
         await self._transport.close()
 

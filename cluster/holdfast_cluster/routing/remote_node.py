@@ -278,7 +278,7 @@ class RemoteNodes:
         self._catalog = catalog
         self._nodes: dict[str, RemoteNode] = {}
         self._presence_changed = asyncio.Event()  # set when a peer sends its presence or disconnects
-        router.on_leading = self._announce
+        router.on_leading, router.announce = self._announce, links.announce
         if catalog is not None:
             catalog.on_change.append(self._announce)
         links.listen(Channel.REQUESTS, self)

@@ -69,6 +69,8 @@ class Router(RequestHolder):
         self.peers: dict[str, Peer] = {}
         self.on_leading: Callable[[], None] = lambda: None
         """Called when the set of partitions that this node leads or reaches has changed."""
+        self.announce: Callable[[int], None] = lambda size: None
+        """Warns the other nodes that this one is about to process so many bytes without a pause."""
         self.administration: Administration = _no_administration
         """Runs the admin operations that arrive through `ask` for partitions that this node leads."""
         self.is_private: Callable[[str, str], bool] = lambda service, handler: False

@@ -110,6 +110,8 @@ class Reassembly:
         if not parcels:
             if batch.HasField("fragment"):
                 self._add(batch.fragment)
+            elif batch.announced_bytes:
+                self._patience.add(batch.announced_bytes)
         elif batch.fragmented:
             parcels[0] = self._complete(parcels[0], batch.fragmented)
         return parcels

@@ -2,8 +2,8 @@
 
 A node copies a value several times as it parses, applies and stores it, and can't be interrupted within one of those
 steps. They take milliseconds on an idle machine, but with many values on a busy one they add up to more than an
-election timeout. A new leader would only have to send the same values again. Every such value passes between the
-nodes in `fragments`, so each of them knows when to expect this.
+election timeout. A new leader would only have to send the same values again. The nodes know when to expect this: such
+values pass between them in `fragments`, and a node announces one that it gets from a client, an app or its disk.
 
 A peer whose connection breaks is given no extra time, and without large values the timeouts are the usual ones.
 """
@@ -28,7 +28,7 @@ class Patience:
         self._added_at = 0.0
 
     def add(self, size: int) -> None:
-        """Take account of a large payload that this node has begun to send or to receive."""
+        """Take account of a large value that this node or a peer has begun to process."""
         self._seconds = min(SECONDS_MAX, self.seconds + size / BYTES_PER_SECOND)
         self._added_at = self._now()
 

@@ -91,4 +91,7 @@ class Transport(Protocol):
     def send(self, peer: str, parcels: Sequence[Parcel]) -> bool:
         """Queue ``parcels``. Return False if any was dropped because ``peer`` is disconnected or too slow."""
 
+    def announce(self, size: int) -> None:
+        """Tell the peers at once that this node is about to process ``size`` bytes, if that is much; see `patience`."""
+
     async def close(self) -> None: ...

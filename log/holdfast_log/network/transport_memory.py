@@ -196,6 +196,9 @@ class MemoryTransport:
         self.peers.pop(peer, None)
         self._network.end(self.node, peer)
 
+    def announce(self, size: int) -> None:
+        """Do nothing, since processing takes no time here."""
+
     def send(self, peer: str, parcels: Sequence[Parcel]) -> bool:
         return self._network.carry(self.node, peer, parcels)
 

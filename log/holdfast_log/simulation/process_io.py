@@ -148,6 +148,9 @@ class ProcessTransport:
     def forget(self, peer: str) -> None:
         self._inner.forget(peer)
 
+    def announce(self, size: int) -> None:
+        """Do nothing, since processing takes no time here."""
+
     def send(self, peer: str, parcels: Sequence[Parcel]) -> bool:
         for parcel in parcels:
             self._on_sent(parcel)

@@ -317,7 +317,8 @@ class StoredTable:
             try:
                 with reader().cursor(self._db) as cursor:
                     found = cursor.set_range(seek)
-                    key, value = cursor.item() if found else (b"", b"")
+                    key = cursor.key()
+                    value = cursor.value() if found and rf.value_has_names(key) else b""
             except self._library_error as error:
                 raise StoreCorrupted(self._path, str(error), self.name, seek) from error
             if not found or not key.startswith(fence):
@@ -441,11 +442,11 @@ class StoredTable:
         batch: list[tuple[bytes, bytes]] = []
         size = 0
         try:
-            if self._cursor.set_range(seek):
-                for key, value in self._cursor.iternext():
+            if (cursor := self._cursor).set_range(seek):
+                for key in cursor.iternext(values=False):  # The first row of another group may have a large value.
                     if not key.startswith(prefix):
                         break
-                    batch.append((key, value))
+                    batch.append((key, value := cursor.value()))
                     size += len(value)
                     if len(batch) == rows_max or size >= BATCH_BYTES_MAX:
                         return batch, True

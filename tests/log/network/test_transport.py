@@ -225,6 +225,16 @@ async def test_a_large_entry_is_delivered(real_net: Net) -> None:
     assert b.patience_seconds > 0
 
 
+async def test_an_announced_large_value_makes_the_peers_patient(real_net: Net) -> None:
+    a, at_a = await real_net.node("a")
+    b, at_b = await real_net.node("b")
+    await until(connected((at_a, 1), (at_b, 1)))
+    a.announce(1_000)
+    assert a.patience_seconds == 0
+    await until(lambda: a.announce(30 << 20) or b.patience_seconds > 0)
+    assert not at_b.parcels
+
+
 async def test_a_node_of_an_earlier_release_gets_a_large_entry_whole(real_net: Net) -> None:
     b, at_b = await real_net.node("b")
     b._hello = replace(b._hello, fragments=False)  # type: ignore[attr-defined]

@@ -63,6 +63,9 @@ class FakeLog:
             raise NotLeader(self.partition, None)
         return self._append(EntryKind.NORMAL, payload)
 
+    def announce(self, size: int) -> None:
+        self.announced = size
+
     def confirm_read(self, done: Callable[[LogError | None], None]) -> None:
         done(None)
 

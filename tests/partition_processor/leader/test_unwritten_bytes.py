@@ -105,3 +105,9 @@ async def test_bytes_that_wait_for_the_log_get_only_their_service_refused_and_on
     f.processor._proposals.abandon()
     f.processor.submit(call("videos", 2 * LIMIT))
     assert accepts(f, call("convert"))
+
+
+async def test_the_other_nodes_are_warned_of_a_large_command() -> None:
+    f = leading()
+    f.processor.submit(call("convert", 2 * LIMIT))
+    assert f.log.announced > 2 * LIMIT

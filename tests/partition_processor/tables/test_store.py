@@ -8,6 +8,7 @@ import random
 import resource
 import shutil
 import threading
+import tracemalloc
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -178,6 +179,19 @@ async def store(tmp_path: Path) -> AsyncIterator[LmdbStore]:
     store = LmdbStore.open(tmp_path, partition=3)
     yield store
     await store.close()
+
+
+async def test_a_scan_does_not_copy_the_large_value_of_the_next_group(store: LmdbStore) -> None:
+    store.put(STATE, b"a", b"name", b"small")
+    store.put(STATE, b"b", b"name", bytes(4_000_000))
+    await store.flush(1)
+    tracemalloc.start()
+    try:
+        assert list(store.scan(STATE, b"a", b"n")) == [(b"name", b"small")]
+        assert list(store.scan_groups(STATE, b"a")) == [b"a"]
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
 
 
 async def test_rows_of_several_types_survive_a_write_back(store: LmdbStore) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -13,7 +14,8 @@ from holdfast_partition_processor.leader import leadership
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Effects, StoredFrame
+from holdfast_partition_processor.model.command import Effects, HandlerType, InvokedBy, StoredFrame, Target
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.framing import MessageType
 
@@ -134,3 +136,20 @@ def test_little_more_state_is_read_than_can_be_sent(value: bytes, sent: int) -> 
     assert len(state.entries) == sent
     assert state.partial
     assert storage.rows_read <= 2 * sent + 2
+
+
+def test_the_other_nodes_are_warned_of_a_large_journal_or_state_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leadership, "UNANNOUNCED_BYTES_MAX", 10)
+    made, recorder = host()
+    announced: list[int] = []
+    monkeypatch.setattr(recorder, "log", SimpleNamespace(announce=announced.append), raising=False)
+    for name, size in ((b"large", 11), (b"small", 10)):
+        recorder.storage.put(t.STATE, t.object_group("cart", "7"), name, bytes(size))
+    assert len(list(made.read_state("cart", "7", None))) == 2
+    target = Target("cart", "add", "7", HandlerType.EXCLUSIVE)
+    row = Invocation(
+        b"i" * 24, target, Status.INVOKED, 0, 0, InvokedBy.INGRESS, b"", (), None, 0, 0, 0, journal_bytes=12
+    )
+    recorder.storage.put_invocation(t.sortable_id(row.id), row)
+    made.read_journal(row.id, 2)
+    assert announced == [11, 12]

@@ -1,13 +1,13 @@
 """Measures what finished invocations keep on a node's disk, and what it costs to purge them.
 
-    python benchmarks/storage.py [--json] [--checkouts N] [--retention SECONDS] [--megabytes N] [--python PATH]
+    python benchmarks/storage.py [--json] [--runs N] [--only disk|cpu] [--retention SECONDS] [--megabytes N] [--python PATH]
 
 Starts a node and the app of `peers.py`, with fdatasync on:
 
-retained  the pages that the tables use, for each finished checkout, with its call to an object
+WORKLOAD  the pages that the tables use for each finished run of a workload of `peers.py`, with the calls that it makes
+copies    the pages that one workflow adds, as a multiple of the random value that it passes to a call and returns
 run       the node's CPU for each checkout
 purge     the node's CPU for each checkout when their retention ends, on a node that does nothing else
-copies    the pages that one workflow adds, as a multiple of the random value that it passes to a call and returns
 
 Linux only. ``--python`` measures the Holdfast of another environment, such as an earlier release.
 """
@@ -32,19 +32,21 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.harness.load import HttpLoad, LoadFailed, Samples
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.report import Row
-from benchmarks.harness.workloads import PROGRAMS, http_requests
+from benchmarks.harness.workloads import OVER_HTTP, PROGRAMS, WORKLOADS, http_requests
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import ROOT, Process, free_ports, register
 
+MEASURED = PROGRAMS | WORKLOADS | OVER_HTTP
 SECONDS_MAX = 600.0
+DAY_SECONDS = 86_400
 WRITE_BACK_SECONDS = 3.0
 """The time within which applied changes are in the file."""
 
 
 @contextmanager
-def node(directory: Path, python: Path, retention_seconds: float) -> Iterator[Cluster]:
-    settings = [f"services.{name}_retention={retention_seconds:.0f}s" for name in ("journal", "workflow_completion")]
+def node(directory: Path, python: Path, retention_seconds: int) -> Iterator[Cluster]:
+    settings = [f"services.{name}_retention={retention_seconds}s" for name in ("journal", "workflow_completion")]
     directory.mkdir(parents=True)
     cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))], settings=settings)
     address = f"127.0.0.1:{free_ports(1)}"
@@ -72,9 +74,9 @@ def table_sizes(cluster: Cluster) -> tuple[int, int]:
     return used, invocations
 
 
-async def check_out(port: int, count: int) -> int:
-    """Run at least ``count`` checkouts, and return their number."""
-    workload, samples = PROGRAMS["checkout"], Samples(recording=True)
+async def run(port: int, name: str, count: int) -> int:
+    """Complete at least ``count`` runs of a workload, and return their number."""
+    workload, samples = MEASURED[name], Samples(recording=True)
     load = HttpLoad(port, http_requests(workload), min(workload.in_flight, count), samples)
     await load.start()
     async with asyncio.timeout(SECONDS_MAX):
@@ -87,16 +89,15 @@ async def check_out(port: int, count: int) -> int:
     return len(samples.seconds)
 
 
-def checkouts(directory: Path, python: Path, count: int, retention_seconds: int) -> Iterator[Row]:
+def cpu(directory: Path, python: Path, count: int, retention_seconds: int) -> Iterator[Row]:
     with node(directory, python, retention_seconds) as cluster:
         pid = cluster.nodes[0].pid
         started, before = time.monotonic(), cpu_seconds(pid)
-        count = asyncio.run(check_out(cluster.ports[0], count))
+        count = asyncio.run(run(cluster.ports[0], "checkout", count))
         time.sleep(WRITE_BACK_SECONDS)
-        run_seconds, (used, invocations) = cpu_seconds(pid) - before, table_sizes(cluster)
-        if invocations != 2 * count:
+        run_seconds = cpu_seconds(pid) - before
+        if table_sizes(cluster)[1] != 2 * count:
             raise LoadFailed("the purge began before the last checkout was stored; raise --retention")
-        yield Row("retained", count, round(used / count / 1e3, 2), "kB", "<= 5 kB")
         yield Row("run", count, round(run_seconds / count * 1e3, 3), "ms")
         time.sleep(max(0.0, started + retention_seconds - time.monotonic()))
         before = cpu_seconds(pid)
@@ -107,30 +108,50 @@ def checkouts(directory: Path, python: Path, count: int, retention_seconds: int)
         yield Row("purge", count, round((cpu_seconds(pid) - before) / count * 1e3, 3), "ms")
 
 
-def copies(directory: Path, python: Path, megabytes: float) -> Iterator[Row]:
-    value = base64.b85encode(os.urandom(int(megabytes * 800_000))).decode()
-    with node(directory, python, SECONDS_MAX) as cluster:
+def written_sizes(cluster: Cluster, invocations: int) -> tuple[int, int]:
+    """Return `table_sizes` when the file has at least that many invocations and has stopped changing."""
+    deadline, before = time.monotonic() + SECONDS_MAX, None
+    while (sizes := table_sizes(cluster)) != before or sizes[1] < invocations:
+        if time.monotonic() > deadline:
+            raise TimeoutError("the invocations were not written to the tables")
+        before = sizes
+        time.sleep(WRITE_BACK_SECONDS)
+    return sizes
+
+
+def disk(directory: Path, python: Path, count: int, megabytes: float) -> Iterator[Row]:
+    with node(directory, python, DAY_SECONDS) as cluster:
+        before, invocations = table_sizes(cluster)
+        for name in ("greet", "idempotent", "counter", "steps3", "checkout"):
+            runs = asyncio.run(run(cluster.ports[0], name, count))
+            used, invocations = written_sizes(cluster, invocations + runs)
+            yield Row(name, runs, round((used - before) / runs / 1e3, 2), "kB", "<= 5 kB" * (name == "checkout"))
+            before = used
+        value = base64.b85encode(os.urandom(int(megabytes * 800_000))).decode()
         client = Client(cluster.http, time.monotonic() + SECONDS_MAX, SECONDS_MAX)
         if client.request("POST", "/relay/one/run", value).json() != value:
             raise LoadFailed("the workflow did not return its input")
-        time.sleep(2 * WRITE_BACK_SECONDS)
-        yield Row("copies", 1, round(table_sizes(cluster)[0] / len(value), 2), "times the value", "2")
+        used, _ = written_sizes(cluster, invocations + 2)
+        yield Row("copies", 1, round((used - before) / len(value), 2), "times the value", "2")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
-    parser.add_argument("--checkouts", type=int, default=10_000, metavar="N", help="(10,000)")
+    parser.add_argument("--runs", type=int, default=10_000, metavar="N", help="of each workload (10,000)")
+    parser.add_argument("--only", choices=("disk", "cpu"), help="measure only bytes, or only times")
     parser.add_argument("--retention", type=int, default=40, metavar="SECONDS", help="longer than all runs take (40)")
-    parser.add_argument("--megabytes", type=float, default=10, metavar="N", help="the size of the value; 0: none (10)")
+    parser.add_argument("--megabytes", type=float, default=10, metavar="N", help="the size of the value (10)")
     parser.add_argument("--python", type=Path, default=Path(sys.executable), help="of the environment to measure")
     options = parser.parse_args()
     directory, python = ROOT / ".bench" / f"storage-{os.getpid()}", options.python.absolute()
     try:
-        for row in checkouts(directory / "checkouts", python, options.checkouts, options.retention):
-            row.show(options.json)
-        for row in copies(directory / "copies", python, options.megabytes) if options.megabytes else ():
-            row.show(options.json)
+        if options.only != "cpu":
+            for row in disk(directory / "disk", python, options.runs, options.megabytes):
+                row.show(options.json)
+        if options.only != "disk":
+            for row in cpu(directory / "cpu", python, options.runs, options.retention):
+                row.show(options.json)
     except (RuntimeError, TimeoutError) as error:
         print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
         return 1

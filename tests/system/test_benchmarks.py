@@ -51,6 +51,13 @@ def test_conversation_prints_its_costs_and_sizes() -> None:
     assert 0 < values["history"] < values["retained"] < values["log"] < values["written"]
 
 
+def test_storage_prints_the_disk_for_each_run() -> None:
+    values = {row["what"]: row["value"] for row in run_benchmark("storage --only disk --runs 300 --megabytes 2")[0]}
+    assert list(values) == ["greet", "idempotent", "counter", "steps3", "checkout", "copies"]
+    assert 0 < values["greet"] < values["checkout"] < 5
+    assert round(values["copies"]) == 2
+
+
 def test_log_failover_prints_its_row() -> None:
     ((row,), _) = run_benchmark("log_failover --kills 2")
     assert row.keys() == {"kills", "median_gap_ms", "max_gap_ms", "appends_per_s"}

@@ -33,6 +33,12 @@ CLEANUP_KINDS = frozenset(
         *(TimerKind.EXPIRE_STATE, TimerKind.EXPIRE_PROMISE),
     )
 )
+CLEANUP_RANGE_MS = 500
+FREQUENT_CLEANUP_TIMERS = 100
+"""While this many cleanup timers are in memory, all those in one range of CLEANUP_RANGE_MS are due at its end.
+
+They would otherwise fire at the pace at which their invocations ended, and each would pay for a flush of the log.
+"""
 _ANY_SERVICE = None
 """Names the queue of the timers whose service is unknown, or was not looked up."""
 
@@ -82,14 +88,19 @@ class TimerQueues:
         return due_ms
 
     def next_due_ms(self, *, cleanup: bool) -> int | None:
-        """Return the time of the earliest timer in memory, among those for cleanup or among the others."""
+        """Return when the earliest timer in memory is due, among those for cleanup or among the others."""
         queues = self._cleanup if cleanup else self._work
         first = min((queue.heap[0] for queue in queues.values() if queue.heap), default=None)
-        return None if first is None else due_ms_of(first)
+        if first is None:
+            return None
+        due_ms = due_ms_of(first)
+        return due_ms + -due_ms % CLEANUP_RANGE_MS if cleanup and self._is_cleanup_frequent() else due_ms
 
     def take_due(self, now_ms: int, *, cleanup: bool) -> Iterator[bytes]:
         """Remove and yield the keys of due timers, one of each service in turn. The next call continues the round."""
         queues = self._cleanup if cleanup else self._work
+        if cleanup and self._is_cleanup_frequent():
+            now_ms -= now_ms % CLEANUP_RANGE_MS
         end = (now_ms + 1).to_bytes(DUE_BYTES, "big")
         services = list(queues)
         while services := [each for each in services if each in queues and (h := queues[each].heap) and h[0] < end]:
@@ -100,6 +111,9 @@ class TimerQueues:
                 if queue.heap or queue.horizon is not None:
                     queues[service] = queue
                 yield key
+
+    def _is_cleanup_frequent(self) -> bool:
+        return sum([len(queue.heap) for queue in self._cleanup.values()]) >= FREQUENT_CLEANUP_TIMERS
 
     # ------------------------------------------------------------ reading the table
 

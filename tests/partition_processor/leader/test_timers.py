@@ -11,7 +11,7 @@ import pytest
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader import timers
-from holdfast_partition_processor.leader.timer_queue import READ_AHEAD_MS, TimerQueues, due_ms_of
+from holdfast_partition_processor.leader.timer_queue import CLEANUP_RANGE_MS, READ_AHEAD_MS, TimerQueues, due_ms_of
 from holdfast_partition_processor.leader.timers import FIRED_AT_ONCE, IN_MEMORY, TimerService
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, ScheduleSpec, Target, TimerFired
@@ -248,6 +248,19 @@ async def test_cleanup_pauses_for_incoming_calls_unless_it_is_late(
     f.apply()
     await loop_iterations(20)
     assert bool(f.in_flight) is (late_ms > 0), "only late cleanup continues without a pause"
+
+
+async def test_frequent_cleanup_timers_are_due_in_ranges_and_rare_ones_on_time() -> None:
+    f, start = Fixture(), 100 * CLEANUP_RANGE_MS
+    for number in range(3 * CLEANUP_RANGE_MS):
+        f.put(start + 1 + number, purge(number))
+    f.put(rare_ms := start + 3 * CLEANUP_RANGE_MS + 7, purge(3 * CLEANUP_RANGE_MS))
+    queues, taken = TimerQueues(f.storage, IN_MEMORY), []
+    read_all(queues, start)
+    assert not list(queues.take_due(start + CLEANUP_RANGE_MS - 1, cleanup=True))
+    while (now := queues.next_due_ms(cleanup=True)) is not None:
+        taken.append((now, len(list(queues.take_due(now, cleanup=True)))))
+    assert taken == [*((start + n * CLEANUP_RANGE_MS, CLEANUP_RANGE_MS) for n in (1, 2, 3)), (rare_ms, 1)]
 
 
 # ---------------------------------------------------------------- sharing between services

@@ -1,6 +1,6 @@
 """Measures what finished invocations keep on a node's disk, and what it costs to purge them.
 
-    python benchmarks/storage.py [--json] [--runs N] [--only disk|cpu] [--retention SECONDS] [--megabytes N] [--python PATH]
+    python benchmarks/storage.py [--json] [--runs N] [--only disk|cpu] [--python PATH]
 
 Starts a node and the app of `peers.py`, with fdatasync on:
 

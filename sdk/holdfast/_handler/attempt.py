@@ -16,8 +16,7 @@ run, the report waits for their results, because the next attempt would have to 
 An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far. A
 *speculative* attempt runs a call that is still queued on its virtual object, on the state that the call ahead of it
 left. A *detached* step has outlived an earlier attempt in this process, and is adopted instead of run again. A *permit*
-lets a step run under a cluster-wide limit. `Open.features` is the level of protocol extensions that the node supports;
-endpoint.proto lists them.
+lets a step run under a cluster-wide limit.
 """
 
 from __future__ import annotations
@@ -31,15 +30,27 @@ from typing import Protocol
 
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.context import HandlerContext
-from holdfast._handler.diagnostics.failure import describe_next_action, error_message, is_group_failure, with_advice
+from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.failure_reports import FailureReports
+from holdfast._handler.features import (
+    ACK_FEATURES,
+    BARRIER_FEATURES,
+    HAND_BACK_FEATURES,
+    RUNNING_FEATURES,
+    STEP_EXTENSION_FEATURES,
+    THREAD_REPORT_FEATURES,
+    UNTIL_UPGRADED,
+    WITHDRAWAL_FEATURES,
+)
 from holdfast._handler.input_output import decode_arguments, issue_output
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
+from holdfast._handler.known_entries import KnownEntries
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runners.async_runner import AsyncRunner
@@ -49,16 +60,16 @@ from holdfast._handler.runners.runner import Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.state import StateSnapshot
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.attempt_steps import UNTIL_UPGRADED, AttemptSteps
+from holdfast._handler.steps.attempt_steps import AttemptSteps
 from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.retry_rules import restore_failures
-from holdfast._handler.steps.step import QUEUED, Step
+from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import ALLOWS_CHANGES
 from holdfast.codec import CodecFailed
-from holdfast.errors import JournalMismatch, RetryableError
+from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.limit import limit_metadata
 from holdfast_proto import endpoint_pb2 as ep
@@ -68,7 +79,6 @@ from holdfast_proto.framing import (
     SIGNAL_CANCEL,
     MessageType,
     encode_frame,
-    is_command,
     is_notification,
 )
 
@@ -77,25 +87,11 @@ logger = SdkLogger()
 END = encode_frame(MessageType.END, b"")
 PARKED = encode_frame(MessageType.HALF_CLOSE, b"")
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
-ACK_FEATURES = 3
-"""From this level of `Open.features` on, a node can acknowledge a step's result instead of sending it back."""
-STEP_EXTENSION_FEATURES = 4
-"""From this level on, a node can store a step's start, progress, weight and details."""
-HAND_BACK_FEATURES = 5
-"""From this level on, a node queues an attempt again that the app hands back."""
-RUNNING_FEATURES = 5
-"""From this level on, a node accepts Running."""
-WITHDRAWAL_FEATURES = 5
-"""From this level on, a node accepts `StepStart.withdrawn`."""
-BARRIER_FEATURES = 5
-"""From this level on, a node answers a barrier."""
 # Looking up an enum member costs as much as a function call, so those that every call needs are cached here.
-_START, _INPUT, _CONFIRM = MessageType.START, MessageType.INPUT, MessageType.CONFIRM
-_EXCLUSIVE = HandlerType.EXCLUSIVE
+_CONFIRM, _EXCLUSIVE = MessageType.CONFIRM, HandlerType.EXCLUSIVE
 _STEP_ACK, _CALLEE_ID = MessageType.PROPOSE_RUN_COMPLETION_ACK, MessageType.CALL_INVOCATION_ID_COMPLETION
 SHUTTING_DOWN = "this endpoint is shutting down"
 NO_PLACE = "its steps wait for a thread or a limit"
-KNOWN_ENTRIES_MAX = 10_000_000
 SUSPEND_GRACE_MS = 5_000
 """After a request to suspend, an attempt that waits only for its steps' results to be recorded may continue for this
 long, because suspending would cost more than waiting.
@@ -140,22 +136,20 @@ class Attempt:
         "_deferred",
         "_definition",
         "_emitter",
-        "_entries_left",
         "_environment",
         "_failure",
         "_held",
         "_inherited",
         "_invocation",
         "_is_speculative",
-        "_is_traced",
         "_journal",
+        "_known",
         "_may_adopt",
         "_opening",
         "_payloads",
         "_replayed",
         "_reported_signals",
         "_runner",
-        "_start",
         "_steps",
         "_stream",
         "_suspend_by_ms",
@@ -188,8 +182,7 @@ class Attempt:
             definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal,
             opening.created_at_ms, log_level,
         )  # fmt: skip
-        self._start: pb.StartMessage | None = None
-        self._entries_left = 0  # known entries that have not arrived yet
+        self._known: KnownEntries | None = KnownEntries(opening, self._invocation, journal, environment.telemetry)
         self._replayed = 0  # notifications that had been replayed at the last heartbeat
         self._suspend_by_ms: int | None = None  # set when the node requests a suspension
         self._reported_signals: SignalIds = ((), ())  # the awaited signals that the node last learned of
@@ -208,7 +201,6 @@ class Attempt:
         self._deferred: tuple[tuple[int, int], ...] = ()  # permits and retries of steps that wait for a slot
         self.has_sent = False
         """Whether the node has received anything to store."""
-        self._is_traced = False
         self._inherited: StateSnapshot | None = None
         self.final_state: StateSnapshot | None = None
         """Set when an exclusive handler has ended with End."""
@@ -231,7 +223,9 @@ class Attempt:
             body = self._payloads.decode(code, body)
         if self.phase is not RUNNING:
             if self.phase is LOADING:
-                self._load(code, body)
+                assert self._known is not None
+                if self._known.load(code, body):
+                    self.phase = RUNNING
             elif self.phase is FAILING:
                 self._receive_while_failing(code, body)
         elif code == _STEP_ACK:
@@ -375,22 +369,6 @@ class Attempt:
         if self.phase is not ENDED:
             self._close(detach)
 
-    def lose_request(self) -> None:
-        """End because the HTTP request is gone. The node may have killed the invocation, or may try another process."""
-        if self._steps is not None:
-            self._steps.stop_running()
-        self.abort(detach=True)
-
-    def drain(self) -> None:
-        """Hand the attempt back as soon as no step runs, because the process is stopping."""
-        if not (self.is_new and not self.has_detached_steps and self.hand_back(SHUTTING_DOWN)):
-            self.withhold_steps()
-            self.half_close()
-
-    def cut_off_steps(self, reason: str) -> bool:
-        """See `AttemptSteps.cut_off`."""
-        return self._steps is not None and self._steps.cut_off(reason)
-
     def forget_step_failures(self) -> None:
         if self._steps is not None:
             self._steps.forget_failures()
@@ -480,48 +458,9 @@ class Attempt:
 
     # ---------------------------------------------------------------- starting
 
-    def _load(self, code: int, body: bytes) -> None:
-        if self._start is None:
-            if code != _START:
-                raise ProtocolError(f"message type 0x{code:04x} instead of the start message")
-            self._start = pb.StartMessage.FromString(body)
-            self._entries_left = self._start.known_entries
-            if not 1 <= self._entries_left <= KNOWN_ENTRIES_MAX:
-                raise ProtocolError(f"{self._entries_left} known entries; expected at least the input")
-            return
-        if not self._invocation.raw_id:
-            if code != _INPUT:
-                raise ProtocolError(f"message type 0x{code:04x} instead of the input as the first entry")
-            self._take_input(self._start, pb.InputCommandMessage.FromString(body))
-        elif is_command(code) or is_notification(code):
-            self._journal.load(code, body)
-        elif code == MessageType.LIST_ITEMS:
-            self._journal.receive_list_items(body)
-            return
-        else:
-            raise ProtocolError(f"message type 0x{code:04x} among the known entries")
-        self._entries_left -= 1
-        if self._entries_left == 0:
-            self.phase = RUNNING
-
-    def _take_input(self, start: pb.StartMessage, message: pb.InputCommandMessage) -> None:
-        invocation = self._invocation
-        invocation.raw_id = start.id
-        if not invocation.raw_id:
-            raise ProtocolError("the start message has no invocation id")
-        invocation.random_seed = start.random_seed
-        invocation.body = message.value.content
-        invocation.input = message
-        opening = self._opening
-        assert opening is not None
-        if opening.traceparent:
-            self._is_traced = True
-            invocation.trace_id = opening.traceparent.split("-")[1]
-        if self._environment.telemetry is not None:
-            self._environment.telemetry.begin(invocation, opening)
-
     def _start_handler(self) -> None:
-        start, opening = self._start, self._opening
+        assert self._known is not None
+        start, opening = self._known.start, self._opening
         assert start is not None
         assert opening is not None
         definition, environment = self._definition, self._environment
@@ -552,7 +491,7 @@ class Attempt:
             context.inherit_state(self._inherited)
         if journal.commands_left:
             context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
-        self._runner, self._context, self._start = runner, context, None
+        self._runner, self._context, self._known = runner, context, None
         invocation.active_attempt = self
         arguments = decode_arguments(definition, invocation, journal, opening)
         if isinstance(arguments, Outcome):
@@ -786,7 +725,7 @@ class Attempt:
 
     def _thread_reports(self, steps: list[Step]) -> list[bytes]:
         """Return the frames that report the steps' threads as still running, if the node understands them."""
-        if self._opening is None or self._opening.features < 2:
+        if self._opening is None or self._opening.features < THREAD_REPORT_FEATURES:
             return []
         reports = (ep.StepLimit(step=step.completion_id, thread_runs=True) for step in steps)
         return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
@@ -820,7 +759,7 @@ class Attempt:
     def _hold(self) -> None:
         """Hold the journal's new commands, none of which is urgent."""
         if not self._held:
-            self._environment.held.add(self, self._is_traced)
+            self._environment.held.add(self, self._invocation.has_traceparent)
         self._held += self._journal.out
         self._journal.out = []
 
@@ -829,7 +768,7 @@ class Attempt:
         if not self._held:
             return
         if self._capacity is not None and self._capacity.is_waiting(self) and self._is_traceless and self.is_returnable:
-            self._environment.held.add(self, self._is_traced)
+            self._environment.held.add(self, self._invocation.has_traceparent)
         else:
             self.send_frames([])
 
@@ -881,39 +820,6 @@ class Attempt:
         """Return whether the handler waits for a step's result, which the node is about to record."""
         waiters = map(self._journal.waiter, [] if self._steps is None else self._steps.proposed)
         return any(waiter is not None and waiter.awaited for waiter in waiters)
-
-    def use_permits(self, granted: set[int], starts: list[ep.StepStart]) -> None:
-        """Start the waiting steps whose permits and answers came with the request, and remove those from the arguments.
-
-        This is for request-response mode. If steps then wait for other permits while nothing runs, the response ends
-        with HalfClose, and the node continues the attempt in another request.
-        """
-        while self._steps is not None and (usable := granted.intersection(self._steps.awaiting_permit)):
-            granted.remove(step := min(usable))
-            self._steps.admitted(step)
-        starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
-        if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
-            self._release_unused(granted)
-            if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
-                self._end(PARKED)
-
-    def _release_unused(self, granted: set[int]) -> None:
-        unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
-        self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
-
-    @property
-    def queued_steps(self) -> set[int]:
-        """The completion ids of the steps that wait in this process."""
-        steps = () if self._steps is None else self._steps.executing
-        held = self._environment.steps.isolation.held
-        return {step.completion_id for step in steps if step.phase is QUEUED or step in held}
-
-    def hand_back_continued(self, granted: set[int], reason: str) -> None:
-        """Hand back an idle attempt in request-response mode, with the unused permits that came with its request."""
-        if self._opening is None or self._opening.features < HAND_BACK_FEATURES or self.is_executing:
-            return
-        self._release_unused(granted)
-        self._give_back(reason)
 
     def _give_back(self, reason: str) -> None:
         if self._steps is not None:
@@ -1027,45 +933,25 @@ class Attempt:
         assert failure is not None
         self._end(encode_frame(MessageType.ERROR, failure.SerializeToString()))
 
-    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
-        invocation, definition = self._invocation, self._definition
-        message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause")
-        where = definition.path if step is None else f"step {step.name} of {definition.path}"
-        what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
-        if step is not None and self._uses_up_attempts(step, ep.KILL):
-            self.report_giving_up(step, error)
-        else:
-            self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
-        is_raised_later = self._opening is not None and self._opening.on_max_attempts == ep.FAIL
-        if isinstance(error, JournalMismatch) or not is_raised_later:
-            self._environment.on_failure(invocation, error, step)
-        return message
-
-    def report_giving_up(self, step: Step, error: BaseException) -> None:
-        invocation = self._invocation
-        logger.error(
-            "step %s of %s (%s) failed and gives up", step.name, invocation.path, invocation.id, exc_info=error
-        )
+    @property
+    def _failure_reports(self) -> FailureReports:
+        return FailureReports(self._definition, self._invocation, self._opening, self._environment)
 
     @property
     def abandoned_threads(self) -> AbandonedThreads:
         return self._environment.steps.abandoned
 
     def check_saga_policy(self) -> None:
-        opening, definition = self._opening, self._definition
-        reported = ep.ON_MAX_ATTEMPTS_UNSPECIFIED if opening is None else opening.on_max_attempts
-        if reported == ep.KILL or (not reported and definition.on_max_attempts == "kill"):  # Older nodes report none.
-            self._environment.failures.warn_of_killed_saga(definition.path)
+        self._failure_reports.check_saga_policy()
+
+    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
+        return self._failure_reports.describe(error, step, retry_ms)
+
+    def report_giving_up(self, step: Step, error: BaseException) -> None:
+        self._failure_reports.report_giving_up(step, error)
 
     def is_last_execution(self, step: Step) -> bool:
-        return self._uses_up_attempts(step, ep.FAIL)
-
-    def _uses_up_attempts(self, step: Step, policy: int) -> bool:
-        """Return whether the handler has this ``on_max_attempts``, and the step's failures have reached its limit."""
-        opening = self._opening
-        if opening is None or opening.on_max_attempts != policy or (step.retry is not None and step.retry.ends):
-            return False
-        return step.failures >= opening.max_attempts
+        return self._failure_reports.uses_up_attempts(step, ep.FAIL)
 
     def _fail_unexpectedly(self, error: Exception) -> None:
         """Report an unexpected exception to the node, which would otherwise wait for this attempt in vain."""
@@ -1114,7 +1000,7 @@ class Attempt:
         if self._emitter is not None:
             self._emitter.close()
             self._emitter = None
-        self._runner = self._async_runner = self._context = self._start = self._opening = self._steps = None
+        self._runner = self._async_runner = self._context = self._known = self._opening = self._steps = None
         if self._held:
             self._held = []
             self._environment.held.discard(self)

@@ -76,11 +76,12 @@ class Invocation(msgspec.Struct, eq=False):
     """By completion id, what its steps without a recorded result have emitted; None until one emits."""
     notes: dict[int, StepNotes] | None = None
     """By completion id, what its steps without a recorded result have reported; None until one reports."""
-    # The next four come with the first frames.
+    # The next five come with the first frames.
     raw_id: bytes = b""
     random_seed: int = 0
     input: pb.InputCommandMessage | None = None
     body: bytes = b""
+    has_traceparent: bool = False
     active_attempt: ActiveAttempt | None = None
     """The attempt that runs the invocation; None once it has ended."""
     trace: Trace | None = None

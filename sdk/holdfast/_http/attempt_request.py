@@ -20,10 +20,11 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from holdfast._handler.attempt import LOADING, NO_PLACE, PARKED, Attempt
+from holdfast._handler.attempt import LOADING, NO_PLACE, PARKED
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.steps.at_most_once import withdrawal_frame
+from holdfast._http.http_attempt import HttpAttempt
 from holdfast._http.identity import UNAUTHORIZED
 from holdfast._http.leader_terms import LeaderTerms
 from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send, response_body, response_start
@@ -76,7 +77,7 @@ class AttemptRequest:
         self._loop = environment.loop
         self._request_bytes_max = request_bytes_max
         self._frame_bytes_max = frame_bytes_max
-        self._attempt: Attempt | None = None
+        self._attempt: HttpAttempt | None = None
         self._input = bytearray()  # the start of an incomplete frame
         self._input_bytes = 0
         self._granted: set[int] = set()  # steps whose permits came with the request, and have not started
@@ -172,7 +173,7 @@ class AttemptRequest:
         else:
             self._attempt.receive(code, body)
 
-    def _open(self, opening: ep.Open) -> Attempt:
+    def _open(self, opening: ep.Open) -> HttpAttempt:
         head = self._head
         if opening.protocol_version != PROTOCOL_VERSION:
             raise Refused(415, f"protocol version {opening.protocol_version}, this SDK supports {PROTOCOL_VERSION}")
@@ -182,7 +183,7 @@ class AttemptRequest:
             raise Refused(503, "another node leads the partition now")
         if opening.predecessor:
             raise ProtocolError("calls are not pipelined over HTTP")
-        attempt = Attempt(head.definition, opening, self, self._environment, self._frame_bytes_max, head.log_level)
+        attempt = HttpAttempt(head.definition, opening, self, self._environment, self._frame_bytes_max, head.log_level)
         if not head.is_bidirectional:
             attempt.half_close()
         return attempt
@@ -212,7 +213,7 @@ class AttemptRequest:
         if self._is_running:
             self._advance()
 
-    def _check_starts(self, attempt: Attempt) -> None:
+    def _check_starts(self, attempt: HttpAttempt) -> None:
         """Withdraw the starts of steps that can't begin: the thread that they had in the previous request is taken."""
         if self._has_ended or not self._starts:
             return
@@ -223,7 +224,7 @@ class AttemptRequest:
             self.send([withdrawal_frame(each.step) for each in late])
             attempt.hand_back_continued(self._granted, NO_PLACE)
 
-    def _send_heartbeat(self, attempt: Attempt) -> None:
+    def _send_heartbeat(self, attempt: HttpAttempt) -> None:
         self._timer = self._loop.call_later(STEP_HEARTBEAT_SECONDS, self._send_heartbeat, attempt)
         if not self._has_ended:
             attempt.send_heartbeat()
@@ -232,7 +233,7 @@ class AttemptRequest:
         if self._attempt is not None and self._attempt.cut_off_steps(OUT_OF_TIME):
             self._deadline = self._loop.call_later(margin_seconds / 2, self._end_in_time, self._attempt)
 
-    def _end_in_time(self, attempt: Attempt) -> None:
+    def _end_in_time(self, attempt: HttpAttempt) -> None:
         """End an attempt that has further steps queued, or whose steps are slow to stop."""
         if not self._has_ended:
             attempt.fail_now(RetryableError(f"the attempt was stopped, because {OUT_OF_TIME}"))

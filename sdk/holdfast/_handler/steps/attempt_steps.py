@@ -2,8 +2,7 @@
 
 An *attempt* is one run of a handler; an *execution* is one call of a step's function. To *propose* a result is to send
 it to the node, which records it under the step's *completion id* before the handler receives it. A *detached* step has
-outlived an earlier attempt in this process, and this attempt may *adopt* it instead of running it again. A *permit* is
-the node's permission to run a step under a cluster-wide limit.
+outlived an earlier attempt in this process, and this attempt may *adopt* it instead of running it again.
 """
 
 from __future__ import annotations
@@ -13,20 +12,20 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Any
 
 from holdfast._handler.diagnostics.failure import final_traceback, is_programming_error, with_advice
-from holdfast._handler.invocation import ActiveAttempt, Invocation
+from holdfast._handler.features import UNTIL_UPGRADED
+from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
-from holdfast._handler.steps import at_most_once
+from holdfast._handler.steps import at_most_once, proposals
 from holdfast._handler.steps.barrier import Barrier
-from holdfast._handler.steps.detached import AttachedAttempt
-from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
-from holdfast._handler.steps.isolation import AttemptTurns, is_last_execution
+from holdfast._handler.steps.isolation import is_last_execution
 from holdfast._handler.steps.items import move_items
-from holdfast._handler.steps.notes import StepNotes
+from holdfast._handler.steps.owner import StepOwner
+from holdfast._handler.steps.permits import PermitRequests
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
 from holdfast._handler.steps.retry_rules import is_final, may_retry, own_delay_ms
@@ -47,99 +46,15 @@ from holdfast._handler.steps.step import (
 from holdfast._values import wire
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
-from holdfast.serde import type_name
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
     DETACHED_STEP_MS,
-    HEADER,
     HEADER_BYTES,
     REQUESTED_ACK,
-    STEP_DETAILS_BYTES_MAX,
     MessageType,
     encode_frame,
 )
 
-
-class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
-    """The interface that `AttemptSteps` needs from its attempt."""
-
-    def propose(self, frame: bytes) -> None: ...
-
-    def retract_items(self, step: Step) -> None:
-        """Retract the items that earlier executions of the step have emitted."""
-        ...
-
-    def send_limit_request(self, step: Step, acquire: bool, adopted: bool = False) -> None:
-        """Request or release the step's permit under a cluster-wide limit. Raises RetryableError."""
-        ...
-
-    def send_frames(self, frames: list[bytes]) -> None: ...
-
-    turns: AttemptTurns | None
-
-    def create_turns(self) -> AttemptTurns | None:
-        """Return `turns`, which is created if necessary. Return None if the node does not accept its reports."""
-        ...
-
-    @property
-    def has_step_extensions(self) -> bool:
-        """Whether the node can store a step's start, progress, weight and details."""
-        ...
-
-    @property
-    def has_withdrawals(self) -> bool:
-        """Whether the node accepts the withdrawal of one particular start token."""
-        ...
-
-    @property
-    def has_barriers(self) -> bool:
-        """Whether the node would answer a `Barrier`."""
-        ...
-
-    @property
-    def is_returnable(self) -> bool:
-        """Whether the node would take the attempt back."""
-        ...
-
-    def report_thread(self, step: Step) -> None:
-        """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
-        ...
-
-    def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
-
-    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
-        """Log a failure, and return its message for the node."""
-        ...
-
-    def report_giving_up(self, step: Step, error: BaseException) -> None:
-        """Log the exception after which a step is not retried any more."""
-        ...
-
-    def is_last_execution(self, step: Step) -> bool:
-        """Return whether the step's failures use up the attempts of a handler whose policy is "fail"."""
-        ...
-
-    def send_report(self, report: ep.StepReport) -> None: ...
-
-    def step_stopped(self) -> None:
-        """Handle a step that has stopped without a result, after which the attempt may be able to suspend."""
-        ...
-
-    @property
-    def node_retries_steps(self) -> bool:
-        """Whether the node accepts StepReport frames."""
-        ...
-
-    @property
-    def hides_values(self) -> bool:
-        """Whether a codec is in use, so that error messages must not contain values."""
-        ...
-
-
-UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
-PERMIT_REQUESTS_MAX = 100
-"""Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
 UNINFORMED_WAIT_MS_MAX = 100
 """In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
 _AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
@@ -161,11 +76,10 @@ class AttemptSteps:
         "_invocation",
         "_late_proposals",
         "_owner",
-        "_permit_requests",
+        "_permits",
         "_proposed",
         "_results",
         "_starting",
-        "_unrequested",
         "_unresumed",
         "_value_bytes_max",
         "_waiting_for_others",
@@ -198,8 +112,7 @@ class AttemptSteps:
         self.executing: set[Step] = set()
         """The steps that run, or wait to run again."""
         self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
-        self._permit_requests: dict[int, Step | None] = {}  # by completion id; None once the permit is granted
-        self._unrequested: deque[Step] | None = None  # steps in excess of PERMIT_REQUESTS_MAX
+        self._permits: PermitRequests | None = None
         self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
         self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
         self._adopted: list[Step] = []
@@ -249,7 +162,7 @@ class AttemptSteps:
     @property
     def awaiting_permit(self) -> list[int]:
         """The completion ids of the steps whose requests for a permit are not granted yet."""
-        return [number for number, step in self._permit_requests.items() if step is not None]
+        return [] if self._permits is None else self._permits.unanswered
 
     @property
     def only_awaits_permits(self) -> bool:
@@ -259,7 +172,7 @@ class AttemptSteps:
         waiting = {*self.awaiting_permit, *asking}
         if not waiting:
             return False
-        waiting.update(self._backing_off, (step.completion_id for step in self._unrequested or ()))
+        waiting.update(self._backing_off, () if self._permits is None else self._permits.unsent)
         # A queued step may be waiting for a thread or a limit that a step in AWAITING_START holds.
         return all(step.completion_id in waiting or (asking and step.phase is QUEUED) for step in self.executing)
 
@@ -324,7 +237,7 @@ class AttemptSteps:
         for step in unresumed:
             if step not in self.executing:
                 continue  # The failure of another step has ended the attempt.
-            notes = _notes(step)
+            notes = step.notes
             if notes is not None and notes.progress is not None and self._owner.has_step_extensions:
                 sender = self._owner.progress_sender()
                 assert sender is not None, "the attempt is running"
@@ -335,9 +248,7 @@ class AttemptSteps:
             elif step.phase is FINISHED:
                 self.step_finished(step, *step.take_outcome())
             elif step.policy.limit is not None and step.policy.limit.name:
-                self._permit_requests[step.completion_id] = None
-                # The node has retained the permit, or counts the step again.
-                self._owner.send_limit_request(step, acquire=True, adopted=True)
+                self._create_permits().adopt(step)
 
     def start(self, steps: list[Step]) -> None:
         self.release_recorded()
@@ -424,7 +335,9 @@ class AttemptSteps:
         """Drop all steps but those that `finish_running` has chosen, and those that back off."""
         if self._late_proposals is None:
             self._late_proposals = set()
-        self._unrequested = self._starting = self._results = None  # The node sends further results back whole.
+        if self._permits is not None:
+            self._permits.drop_unsent()
+        self._starting = self._results = None  # The node sends further results back whole.
         self._waiting_for_others.clear()
         dropped = [
             step
@@ -469,26 +382,20 @@ class AttemptSteps:
             self._withhold(step)
         elif limit is not None and limit.name:
             step.await_permit()
-            self._request_permit(step)
+            self._create_permits().request(step)
         else:
             self._executor.start(step, self)
 
-    def _request_permit(self, step: Step) -> None:
-        if len(self._permit_requests) < PERMIT_REQUESTS_MAX:
-            self._permit_requests[step.completion_id] = step
-            self._owner.send_limit_request(step, acquire=True)
-        elif self._unrequested is None:
-            self._unrequested = deque([step])
-        else:
-            self._unrequested.append(step)
+    def _create_permits(self) -> PermitRequests:
+        if self._permits is None:
+            self._permits = PermitRequests(self._owner)
+        return self._permits
 
     def admitted(self, number: int) -> None:
         """Execute the step to which the node has granted a permit."""
-        step = self._permit_requests.get(number)
-        if step is not None:
-            self._permit_requests[number] = None
-            if step.phase is not CANCELLED:
-                self._executor.start(step, self)
+        step = None if self._permits is None else self._permits.grant(number)
+        if step is not None and step.phase is not CANCELLED:
+            self._executor.start(step, self)
 
     def may_begin(self, step: Step) -> bool:
         """Return whether a step that has its thread and permits may begin. One that runs at most once asks the node."""
@@ -581,27 +488,16 @@ class AttemptSteps:
             step.execution.permit_start()
         return True
 
-    def _request_next_permit(self, step: Step) -> None:
-        """Forget the step's permit request, and send the next queued request in its place."""
-        if step.completion_id in self._permit_requests:
-            del self._permit_requests[step.completion_id]
-            while self._unrequested:
-                other = self._unrequested.popleft()
-                if other.phase is not CANCELLED:
-                    self._request_permit(other)
-                    break
-
     def _release_permit(self, step: Step) -> None:
-        """Release the permit of a step that has stopped running."""
-        if step.completion_id in self._permit_requests:
-            self._owner.send_limit_request(step, acquire=False)
-            self._request_next_permit(step)
+        if self._permits is not None:
+            self._permits.release(step)
 
     def release_permits(self) -> None:
         """Give up all permits and requests for them, because the attempt is about to be handed back."""
-        self._unrequested = None
-        for step in sorted(self.executing, key=_COMPLETION_ID):
-            self._release_permit(step)
+        if self._permits is not None:
+            self._permits.drop_unsent()
+            for step in sorted(self.executing, key=_COMPLETION_ID):
+                self._permits.release(step)
 
     def _must_wait(self, step: Step) -> bool:
         """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
@@ -622,8 +518,8 @@ class AttemptSteps:
 
     def _ended(self, step: Step) -> None:
         self.executing.discard(step)
-        if self._permit_requests:
-            self._request_next_permit(step)
+        if self._permits is not None:
+            self._permits.forget(step)
         if self._waiting_for_others:
             held, self._waiting_for_others = self._waiting_for_others, []
             self.start(held)
@@ -639,7 +535,7 @@ class AttemptSteps:
 
         A thread can be stopped only when it records progress. Any other is better ended with its process."""
         running = [step for step in self.executing if step.phase is RUNNING]
-        threads = [_notes(step) for step in running if step.thread_runs]
+        threads = [step.notes for step in running if step.thread_runs]
         if not running or any(notes is None or notes.progress is None for notes in threads):
             return False
         for notes in filter(None, threads):
@@ -655,7 +551,7 @@ class AttemptSteps:
         A thread goes on anyway, so it can still be adopted if it does not ask `step_cancelled` meanwhile. That excludes
         one under a cluster-wide limit, whose permit the node has released."""
         for step in [step for step in self.executing if step.phase is RUNNING]:
-            if step.has_begun and step.thread_runs and step.completion_id not in self._permit_requests:
+            if step.has_begun and step.thread_runs and (self._permits is None or step not in self._permits):
                 step.doubt()
             else:
                 self._executor.cancel(step)
@@ -690,10 +586,11 @@ class AttemptSteps:
             self.progress.close()
         if self._grace is not None:
             self._grace.cancel()
-        self._unrequested = self._starting = None
+        if self._permits is not None:
+            self._permits.close()
+        self._starting = None
         self.executing.clear()
         self._waiting_for_others.clear()
-        self._permit_requests.clear()
         self._proposed.clear()
         self._backing_off.clear()
 
@@ -753,7 +650,7 @@ class AttemptSteps:
         return error
 
     def _settle(self, step: Step, pause_ms: int) -> None:
-        notes = _notes(step)
+        notes = step.notes
         weight = None if notes is None or step.policy.weight is None else notes.weight
         if (weight is not None or pause_ms) and step.policy.limit is not None and self._owner.has_step_extensions:
             message = ep.StepSettlement(
@@ -766,18 +663,9 @@ class AttemptSteps:
             self._owner.send_frames([encode_frame(MessageType.STEP_SETTLEMENT, message.SerializeToString())])
 
     def _with_details(self, step: Step, proposal: bytes, stacktrace: str = "") -> bytes:
-        """Add the step's details to its proposal, if the node can store them and they fit beside the result."""
-        notes = _notes(step)
-        message = pb.StepDetails(details=() if notes is None else notes.details.values(), stacktrace=stacktrace)
-        if message.ByteSize() > STEP_DETAILS_BYTES_MAX:
-            message.stacktrace = ""
-        if not (details := message.SerializeToString()) or not self._owner.has_step_extensions:
+        if not self._owner.has_step_extensions:
             return proposal
-        code, flags, size = HEADER.unpack_from(proposal)
-        field = pb.ProposeRunCompletionMessage(details=details).SerializeToString()
-        if size + len(field) > self._frame_bytes_max:
-            return proposal
-        return encode_frame(code, proposal[HEADER_BYTES:] + field, flags)
+        return proposals.with_details(proposal, step.notes, stacktrace, self._frame_bytes_max)
 
     def _succeeded(self, step: Step, value: Any) -> None:
         """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
@@ -787,20 +675,11 @@ class AttemptSteps:
             self._propose_failure(step, wire.unserialisable(f"result of step {step.name!r}", error))
             return
         if len(content) > self._value_bytes_max:
-            message = (
-                f"result of step {step.name!r} has {len(content):,} bytes, the limit is {self._value_bytes_max:,} "
-                "(step_result_bytes_max of the endpoint): store it elsewhere, and return a reference"
-            )
-            self._propose_failure(step, TerminalError(message, code=413))
+            self._propose_failure(step, proposals.oversized_result(step, len(content), self._value_bytes_max))
             return
         decoded, problem = wire.read_back(step.kind.serde, content)
         if problem:
-            kind = type(value).__name__
-            shown = kind if self._owner.hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
-            raise UsageError(
-                f"step {step.name!r} returned {shown}, but declares {type_name(step.kind.serde)}: {problem}. "
-                "Nothing is recorded: fix the function or its type hint, and the step runs again"
-            )
+            raise proposals.misdeclared_result(step, value, problem, self._owner.hides_values)
         flags = 0
         if self._results is not None:
             self._results[step.completion_id], flags = decoded, REQUESTED_ACK
@@ -853,14 +732,7 @@ class AttemptSteps:
     def _propose_failure(
         self, step: Step, failure: TerminalError, raised: BaseException | None = None, stacktrace: str = ""
     ) -> None:
-        """Propose the step's failure, with the exception that it ``raised`` if the step declares that."""
-        proposal = pb.ProposeRunCompletionMessage(
-            result_completion_id=step.completion_id, failure=wire.to_failure(failure)
-        )
-        if raised is not None:
-            proposal.failure.metadata.extend(exception_metadata(step.policy.raises, raised, failure))
-        frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
-        self._propose(step, self._with_details(step, frame, stacktrace))
+        self._propose(step, self._with_details(step, proposals.failure_frame(step, failure, raised), stacktrace))
 
     def _propose(self, step: Step, frame: bytes) -> None:
         if step.phase is CANCELLED:
@@ -937,7 +809,7 @@ class AttemptSteps:
         step.end_back_off()
         if step.invocation.emitted is not None:
             step.invocation.emitted.pop(step.completion_id, None)
-        if (notes := _notes(step)) is not None:
+        if (notes := step.notes) is not None:
             notes.details, notes.weight = {}, None
         self._owner.retract_items(step)
         self._start(step)
@@ -969,7 +841,3 @@ def _is_adoptable(step: Step) -> bool:
 def _awaits_task(step: Step) -> bool:
     """Return whether a RUNNING step has called nothing yet, because its task has not had its turn."""
     return step.kind.is_async and step.around is None and not step.has_begun
-
-
-def _notes(step: Step) -> StepNotes | None:
-    return None if step.invocation.notes is None else step.invocation.notes.get(step.completion_id)

@@ -28,6 +28,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.interception import AroundStep
 from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.steps.exceptions import DeclaredExceptions
+from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.resources import needs_resources
 from holdfast._handler.threads import describe
 from holdfast._values.hints import result_serde
@@ -277,6 +278,10 @@ class Step(msgspec.Struct, eq=False):
     @property
     def name(self) -> str:
         return self.kind.name
+
+    @property
+    def notes(self) -> StepNotes | None:
+        return None if self.invocation.notes is None else self.invocation.notes.get(self.completion_id)
 
     @property
     def is_settled(self) -> bool:

@@ -1,0 +1,90 @@
+"""The interface between an attempt and its steps."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from holdfast._handler.invocation import ActiveAttempt
+from holdfast._handler.steps.detached import AttachedAttempt
+from holdfast._handler.steps.isolation import AttemptTurns
+from holdfast._handler.steps.step import (
+    Step,
+)
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+
+
+class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
+    """The interface that `AttemptSteps` needs from its attempt."""
+
+    def propose(self, frame: bytes) -> None: ...
+
+    def retract_items(self, step: Step) -> None:
+        """Retract the items that earlier executions of the step have emitted."""
+        ...
+
+    def send_limit_request(self, step: Step, acquire: bool, adopted: bool = False) -> None:
+        """Request or release the step's permit under a cluster-wide limit. Raises RetryableError."""
+        ...
+
+    def send_frames(self, frames: list[bytes]) -> None: ...
+
+    turns: AttemptTurns | None
+
+    def create_turns(self) -> AttemptTurns | None:
+        """Return `turns`, which is created if necessary. Return None if the node does not accept its reports."""
+        ...
+
+    @property
+    def has_step_extensions(self) -> bool:
+        """Whether the node can store a step's start, progress, weight and details."""
+        ...
+
+    @property
+    def has_withdrawals(self) -> bool:
+        """Whether the node accepts the withdrawal of one particular start token."""
+        ...
+
+    @property
+    def has_barriers(self) -> bool:
+        """Whether the node would answer a `Barrier`."""
+        ...
+
+    @property
+    def is_returnable(self) -> bool:
+        """Whether the node would take the attempt back."""
+        ...
+
+    def report_thread(self, step: Step) -> None:
+        """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
+        ...
+
+    def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
+
+    def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
+        """Log a failure, and return its message for the node."""
+        ...
+
+    def report_giving_up(self, step: Step, error: BaseException) -> None:
+        """Log the exception after which a step is not retried any more."""
+        ...
+
+    def is_last_execution(self, step: Step) -> bool:
+        """Return whether the step's failures use up the attempts of a handler whose policy is "fail"."""
+        ...
+
+    def send_report(self, report: ep.StepReport) -> None: ...
+
+    def step_stopped(self) -> None:
+        """Handle a step that has stopped without a result, after which the attempt may be able to suspend."""
+        ...
+
+    @property
+    def node_retries_steps(self) -> bool:
+        """Whether the node accepts StepReport frames."""
+        ...
+
+    @property
+    def hides_values(self) -> bool:
+        """Whether a codec is in use, so that error messages must not contain values."""
+        ...

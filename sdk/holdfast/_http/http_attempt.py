@@ -1,0 +1,68 @@
+"""The transitions that only an attempt in an HTTP request has: its request may be lost, run out of time, or bring the
+node's answers along."""
+
+from __future__ import annotations
+
+from holdfast._handler.attempt import PARKED, RUNNING, SHUTTING_DOWN, Attempt
+from holdfast._handler.features import (
+    HAND_BACK_FEATURES,
+)
+from holdfast._handler.steps.step import QUEUED
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import (
+    MessageType,
+    encode_frame,
+)
+
+
+class HttpAttempt(Attempt):
+    __slots__ = ()
+
+    def lose_request(self) -> None:
+        """End because the HTTP request is gone. The node may have killed the invocation, or may try another process."""
+        if self._steps is not None:
+            self._steps.stop_running()
+        self.abort(detach=True)
+
+    def drain(self) -> None:
+        """Hand the attempt back as soon as no step runs, because the process is stopping."""
+        if not (self.is_new and not self.has_detached_steps and self.hand_back(SHUTTING_DOWN)):
+            self.withhold_steps()
+            self.half_close()
+
+    def cut_off_steps(self, reason: str) -> bool:
+        """See `AttemptSteps.cut_off`."""
+        return self._steps is not None and self._steps.cut_off(reason)
+
+    def use_permits(self, granted: set[int], starts: list[ep.StepStart]) -> None:
+        """Start the waiting steps whose permits and answers came with the request, and remove those from the arguments.
+
+        This is for request-response mode. If steps then wait for other permits while nothing runs, the response ends
+        with HalfClose, and the node continues the attempt in another request.
+        """
+        while self._steps is not None and (usable := granted.intersection(self._steps.awaiting_permit)):
+            granted.remove(step := min(usable))
+            self._steps.admitted(step)
+        starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
+        if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
+            self._release_unused(granted)
+            if self.phase is RUNNING:  # Sending fails the attempt if the codec raises.
+                self._end(PARKED)
+
+    def _release_unused(self, granted: set[int]) -> None:
+        unused = (ep.StepLimit(step=step).SerializeToString() for step in sorted(granted))
+        self.send_frames([encode_frame(MessageType.STEP_LIMIT, release) for release in unused])
+
+    @property
+    def queued_steps(self) -> set[int]:
+        """The completion ids of the steps that wait in this process."""
+        steps = () if self._steps is None else self._steps.executing
+        held = self._environment.steps.isolation.held
+        return {step.completion_id for step in steps if step.phase is QUEUED or step in held}
+
+    def hand_back_continued(self, granted: set[int], reason: str) -> None:
+        """Hand back an idle attempt in request-response mode, with the unused permits that came with its request."""
+        if self._opening is None or self._opening.features < HAND_BACK_FEATURES or self.is_executing:
+            return
+        self._release_unused(granted)
+        self._give_back(reason)

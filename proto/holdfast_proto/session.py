@@ -253,7 +253,10 @@ class SessionStream(Flow):
         self._consumed += size
         if 2 * self._consumed >= self._window:
             self._return_credit()
-        self._session.consumed(size)
+        session = self._session  # This repeats `Flow.consumed`, to save a call for each piece.
+        session._consumed += size
+        if 2 * session._consumed >= session._window:
+            session._return_credit()
 
     def granted(self, size: int) -> None:
         """Add the credit from a received Credit frame."""

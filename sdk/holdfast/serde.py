@@ -45,6 +45,7 @@ _INT_EXPECTED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
 _BINARY = (bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset)
 _SCALARS = frozenset((str, int, float, bool, types.NoneType))
+_PLAIN = _SCALARS | {dict, list}
 
 
 @runtime_checkable
@@ -74,6 +75,8 @@ class JsonSerde(Generic[T]):
         self.type_hint = type_hint
         self._empty_is_none = type_hint is Any
         self._plain = type_hint if type_hint is int or type_hint is str else None
+        self._unchecked = tuple(kind for kind in (str, int, bool) if type_hint is kind or type_hint is Any)
+        """The classes whose values are always read back unchanged."""
         try:
             decoder: Any = msgspec.json.Decoder(type_hint, dec_hook=_from_json)
             self._decode: Callable[[bytes], T] = decoder.decode
@@ -92,7 +95,12 @@ class JsonSerde(Generic[T]):
             )
 
     def serialize(self, value: T) -> bytes:
-        if self._plain is not None and type(value) is not self._plain:
+        if type(value) in self._unchecked:
+            try:
+                return _encode(value)
+            except ValueError:
+                pass  # The code below explains the error.
+        elif self._plain is not None:
             value = _coerce(value, self._plain)
         try:
             try:
@@ -191,7 +199,7 @@ def as_serde(type_or_serde: Any) -> Serde[Any]:
 
 def serde_of(value: object) -> Serde[Any]:
     """Return the serde for a value without a declared type."""
-    return _BYTES if isinstance(value, _BINARY) else ANY
+    return ANY if type(value) in _PLAIN or not isinstance(value, _BINARY) else _BYTES
 
 
 def type_name(serde: Serde[Any]) -> str:

@@ -17,6 +17,7 @@ from holdfast_proto.framing import (
 
 KNOWN_ENTRIES_MAX = 10_000_000
 _START, _INPUT = MessageType.START, MessageType.INPUT
+_parse_start, _parse_input = pb.StartMessage.FromString, pb.InputCommandMessage.FromString
 
 
 class KnownEntries(msgspec.Struct, eq=False):
@@ -34,7 +35,7 @@ class KnownEntries(msgspec.Struct, eq=False):
         if self.start is None:
             if code != _START:
                 raise ProtocolError(f"message type 0x{code:04x} instead of the start message")
-            self.start = pb.StartMessage.FromString(body)
+            self.start = _parse_start(body)
             self._left = self.start.known_entries
             if not 1 <= self._left <= KNOWN_ENTRIES_MAX:
                 raise ProtocolError(f"{self._left} known entries; expected at least the input")
@@ -42,7 +43,7 @@ class KnownEntries(msgspec.Struct, eq=False):
         if not self._invocation.raw_id:
             if code != _INPUT:
                 raise ProtocolError(f"message type 0x{code:04x} instead of the input as the first entry")
-            self._take_input(self.start, pb.InputCommandMessage.FromString(body))
+            self._take_input(self.start, _parse_input(body))
         elif is_command(code) or is_notification(code):
             self._journal.load(code, body)
         elif code == MessageType.LIST_ITEMS:

@@ -1,8 +1,9 @@
-"""The hand-written encoders produce the same bytes as protobuf."""
+"""The hand-written encoders produce the same bytes as protobuf, and cached places are right."""
 
 import pytest
 
 from holdfast._handler.journal import commands
+from holdfast._handler.journal.journal import issued_at
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, MessageType, encode_frame
 
@@ -34,3 +35,13 @@ def test_steps_are_encoded_as_protobuf_does(number, size):
     proposal = pb.ProposeRunCompletionMessage(result_completion_id=number, value=b"x" * size)
     frame = encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString(), REQUESTED_ACK)
     assert commands.proposal_frame(number, proposal.value, REQUESTED_ACK) == frame
+
+
+def test_each_call_site_has_its_own_place_even_if_its_code_is_freed():
+    for line in range(1, 50):
+        code = compile("\n" * (line - 1) + "places += [issued_at(1)]\nplaces += [issued_at(1)]", "/app/shop.py", "exec")
+        places = []
+        exec(code, {"places": places, "issued_at": issued_at})  # noqa: S102 - the code must be freed afterwards
+        del code
+        shown = [pb.IssuedAt.FromString(place).place for place in places]
+        assert shown == [f"app/shop.py:{number}, in <module>" for number in (line, line + 1)]

@@ -29,6 +29,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from functools import lru_cache
 from threading import get_ident
+from types import CodeType
 from typing import Any
 
 from google.protobuf.message import Message
@@ -73,6 +74,7 @@ _DEFERRABLE = frozenset(
 )
 """Commands that affect only this invocation, so that they may be held for a step's result."""
 _RUN_COMPLETION = MessageType.RUN_COMPLETION
+_parse_notification = pb.Notification.FromString
 
 LONG_JOURNAL_COMMANDS = 10_000
 """Number of commands at which a warning recommends a checkpoint."""
@@ -167,7 +169,7 @@ class Journal:
         self._position: int = 0  # number of commands issued in this attempt
         self.notifications: deque[pb.Notification | tuple[int, Any]] = deque()
         """Notifications that are not delivered yet, in journal order. A pair is an item of `proposed`."""
-        self._completed: set[int] = set()  # ids whose notification was known at the start
+        self._completed: set[int] | None = None  # ids whose notification was known at the start
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
@@ -199,12 +201,14 @@ class Journal:
             notification = self.receive(code, body)
             self.known_left += 1
             if notification.HasField("completion_id"):
+                if self._completed is None:
+                    self._completed = set()
                 self._completed.add(notification.completion_id)
 
     def receive(self, code: int, body: bytes) -> pb.Notification:
         """Put a notification into the queue. Raises DecodeError and ProtocolError."""
-        notification = pb.Notification.FromString(body)
-        if notification.WhichOneof("id") is None:
+        notification = _parse_notification(body)
+        if not notification.completion_id and notification.WhichOneof("id") is None:
             raise ProtocolError(f"notification of type 0x{code:04x} has no id")
         if code == _RUN_COMPLETION:
             self.proposed.pop(notification.completion_id, None)
@@ -465,7 +469,7 @@ class Journal:
 
     def has_result(self, completion_id: int) -> bool:
         """Return whether this command's result is recorded, so that a step need not run."""
-        return completion_id in self._completed
+        return self._completed is not None and completion_id in self._completed
 
     @property
     def cancel_pending(self) -> bool:
@@ -601,7 +605,8 @@ def outside_handler_error() -> NotDurable:
 FILE_CHARACTERS_MAX = 60
 """Longest recorded file path. A longer one loses its start, which is the less informative part."""
 PLACES_MAX = 10_000
-"""Most source lines whose encoded field is cached."""
+"""Most call sites whose encoded field is cached."""
+_places: dict[tuple[int, int], tuple[bytes, CodeType]] = {}  # An entry holds its code, so that the id is not reused.
 
 
 def issued_at(depth: int) -> bytes:
@@ -616,10 +621,15 @@ def issued_at(depth: int) -> bytes:
         if found is None:
             return b""
         frame, code = found, found.f_code
-    return _place_field(code.co_filename, frame.f_lineno, code.co_name)
+    key = (id(code), frame.f_lasti)  # Hashing the code, or finding the line, takes longer in a longer function.
+    known = _places.get(key)
+    if known is None:
+        if len(_places) >= PLACES_MAX:
+            _places.clear()
+        known = _places[key] = (_place_field(code.co_filename, frame.f_lineno, code.co_name), code)
+    return known[0]
 
 
-@lru_cache(maxsize=PLACES_MAX)
 def _place_field(file: str, line: int, function: str) -> bytes:
     place = f"{_imported_as(file)}:{line}, in {function}"
     return IssuedAt(place=place.encode(errors="replace").decode()).SerializeToString()

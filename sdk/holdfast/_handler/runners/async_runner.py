@@ -28,7 +28,7 @@ from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, Invo
 from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
-from holdfast._values.wire import VOID, Decode, decode_none
+from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
@@ -106,6 +106,7 @@ class AsyncRunner:
         loop = self._loop
         future: AsyncFuture[T] = AsyncFuture(loop=loop)  # type: ignore[abstract]  # see `context.Future`
         future.decode = checking_fields(self._newer_fields, decode) if self._newer_fields else decode
+        future.decode_failure = from_failure
         future.number = loop.last_number = loop.last_number + 1
         return future
 
@@ -113,6 +114,7 @@ class AsyncRunner:
         loop = self._loop
         future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=loop)  # type: ignore[abstract]
         future.decode = checking_fields(self._newer_fields, decode) if self._newer_fields else decode
+        future.decode_failure = from_failure
         future.number = loop.last_number = loop.last_number + 1
         return future
 
@@ -125,9 +127,8 @@ class AsyncRunner:
         False means that it is paused, like a replay that must yield. Call this between `enter_handlers` and
         `exit_handlers`.
         """
-        journal, main = self._journal, self._main
+        journal, main, loop = self._journal, self._main, self._loop
         assert main is not None
-        loop = self._loop
         loop.paused = False
         set_running_loop(loop)
         if journal.failure is None:
@@ -159,7 +160,7 @@ class AsyncRunner:
             if loop.paused:
                 del main  # as below
                 return False
-            if not main.done() and type(awaited_future(main)) is not AsyncFuture and self._is_stuck():
+            if type(awaited_future(main)) is not AsyncFuture and not main.done() and self._is_stuck():
                 self.outcome = Outcome(error=_deadlock_error(main))
         del main  # an error may hold this frame: see InvocationLoop.run
         return True
@@ -283,7 +284,7 @@ else:
 class AsyncFuture(_Future[T]):
     """An asyncio future with a deterministic hash, completed by a notification from the journal."""
 
-    __slots__ = ("decode", "is_step", "number")  # The runner sets them, which saves a constructor written in Python.
+    __slots__ = ("decode", "decode_failure", "is_step", "number")  # The runner sets them, which saves a constructor.
 
     decode: Decode[T]
     number: int

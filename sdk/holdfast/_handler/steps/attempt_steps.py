@@ -57,7 +57,7 @@ from holdfast_proto.framing import (
 
 UNINFORMED_WAIT_MS_MAX = 100
 """In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
-_AFTER, _COMPLETION_ID = attrgetter("after"), attrgetter("completion_id")
+_COMPLETION_ID = attrgetter("completion_id")
 _UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
 _WORKING = (QUEUED, AWAITING_START, RUNNING)
 _ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
@@ -251,9 +251,12 @@ class AttemptSteps:
                 self._create_permits().adopt(step)
 
     def start(self, steps: list[Step]) -> None:
-        self.release_recorded()
-        if any(map(_AFTER, steps)):
-            steps = [step for step in steps if not (step.after and self._must_wait(step))]
+        if self._proposed:
+            self.release_recorded()
+        for step in steps:
+            if step.after:
+                steps = self._without_waiting(steps)
+                break
         self.executing.update(steps)
         for step in steps:
             if step.phase is CANCELLED:
@@ -499,6 +502,9 @@ class AttemptSteps:
             for step in sorted(self.executing, key=_COMPLETION_ID):
                 self._permits.release(step)
 
+    def _without_waiting(self, steps: list[Step]) -> list[Step]:
+        return [step for step in steps if not (step.after and self._must_wait(step))]
+
     def _must_wait(self, step: Step) -> bool:
         """Queue ``step`` and return True if a step in its ``after`` set still runs. Those are not retried any more."""
         others = [each for each in self.executing if each.completion_id in step.after]
@@ -614,14 +620,16 @@ class AttemptSteps:
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
-        is_stopped = step.is_told_to_stop and (not step.is_settled or isinstance(error, CancelledError))
-        if is_stopped or type(error) is NotBegun:
+        if step.is_told_to_stop and (not step.is_settled or isinstance(error, CancelledError)):
             self._drop(step)
             return
-        if type(error) is at_most_once.StartRefused:
-            self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
-            return
         if error is not None or step.invocation.notes is not None:
+            if type(error) is NotBegun:
+                self._drop(step)
+                return
+            if type(error) is at_most_once.StartRefused:
+                self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
+                return
             error = self._report_execution(step, error)
             if step.phase is CANCELLED:
                 return  # The codec has failed on the step's progress, which ended the attempt.

@@ -44,7 +44,7 @@ def newer_fields(deployments: Iterable[Deployment]) -> dict[str, list[ep.NewerFi
     found: dict[str, dict[tuple[str, str], ep.NewerField]] = {}
     for lacking, having in sorted(pairs.values(), key=lambda pair: pair[1].first_seen_ms):
         for kind, name, default in _added(schemas[lacking.id], schemas[having.id]):
-            field = ep.NewerField(type=kind, name=name, default=default, version=version_at(having.address))
+            field = ep.NewerField(type=kind, name=name, default=default, version=version_at(having.address) or "")
             field.since_ms, field.until_ms = _period(lacking, having, f"{kind}.{name}")
             if (earlier := found.setdefault(lacking.id, {}).get((kind, name))) is not None:
                 field.since_ms = min(field.since_ms, earlier.since_ms)

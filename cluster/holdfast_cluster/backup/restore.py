@@ -5,7 +5,7 @@
     for each partition: download a snapshot ─▶ replay all logs to the cut ─▶ is a snapshot ahead of the cut?
                               ▲                                                    │ yes: take an older one
                               └────────────────────────────────────────────────────┘
-    then: is it complete? ─▶ mark the tables as paused ─▶ write a WAL that continues after them, with the public logs
+    then: is it complete? ─▶ pause the tables ─▶ repartition, if asked ─▶ write a WAL that continues after them
 
 The restored node is the only member of every group, and the cluster copies the data to the other nodes. Restoring on
 each node instead would make replicas that differ whenever the nodes see different objects.
@@ -30,6 +30,7 @@ from holdfast_cluster.backup.completeness import Completeness, GroupEnd, judge
 from holdfast_cluster.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, archived_end, format_time
 from holdfast_cluster.backup.object_store import BackupError, BadObject
 from holdfast_cluster.backup.record import read_contents
+from holdfast_cluster.backup.repartition import repartition
 from holdfast_cluster.config.config import Config
 from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
 from holdfast_log.node.succession import write_generation
@@ -104,6 +105,8 @@ async def restore(
 ) -> Restored:
     """Restore the latest consistent state up to ``until_ms`` into the node's data directory.
 
+    ``config`` may have a multiple of the archive's number of partitions.
+
     It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote. Ending
     before ``until_ms`` or before the archive's record is such an error, unless ``allow_incomplete`` is set.
     """
@@ -126,7 +129,7 @@ class _Restore:
         self._archive = archive
         self._contents = read_contents(archive)  # First, because a running cluster's record must not be ahead of us.
         self._config = config
-        self._partitions = config.node.partitions
+        self._partitions = self._contents.manifest.partitions
         self._directory = Path(config.node.data_dir)
         self._until_ms = until_ms
         self._allow_incomplete = allow_incomplete
@@ -249,7 +252,7 @@ class _Restore:
             FileDisk(),
             str(self._directory),
             NodeIdentity(node.cluster, node.name),
-            partitions=self._partitions,
+            partitions=node.partitions,
             voters=[node.name],
             term=max(log.term for log in logs) + TERM_MARGIN,
             segment_bytes=self._config.log.segment_size_bytes,
@@ -265,14 +268,19 @@ class _Restore:
                 mark_paused(store, time.time_ns() // 1_000_000)
                 store.time_ms = max(store.time_ms, replay.time_ms)
                 await store.flush(start_index)
-                wal.start_group(replay.partition, start_index)
+            for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
+                if name.startswith(KAFKA_BOOKMARKS):
+                    self._result.bookmarks.append(pb.KafkaBookmarks.FromString(content))
+            start_index = await repartition(
+                self._directory, stores, node.partitions,
+                index=start_index, now_ms=time.time_ns() // 1_000_000, progress=self._progress,
+            )  # fmt: skip
+            for partition in range(node.partitions):
+                wal.start_group(partition, start_index)
             wal.finish()
         (self._directory / RESTORED).touch(mode=0o600)
         write_generation(FileDisk(), str(self._directory), time.time_ns() // 1_000_000)
         self._result.groups.sort(key=lambda group: group.number)
-        for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
-            if name.startswith(KAFKA_BOOKMARKS):
-                self._result.bookmarks.append(pb.KafkaBookmarks.FromString(content))
 
     def _copy_public_log(self, number: int, wal: NewWal) -> GroupEnd | None:
         """Write a public log's entries into the WAL. A log that the archive lacks is new, and starts empty."""

@@ -28,6 +28,7 @@ HTTP, SERVICES = HttpLimits(), Settings()
 Port = Annotated[int, Meta(ge=0, le=65_535)]
 
 HTTP_PORT, GRPC_PORT, ADMIN_PORT, FABRIC_PORT = 8080, 8081, 9070, 5122
+PARTITIONS_MAX = 1_024
 
 PATH = {"form": "path"}
 HOST = {"form": "host"}
@@ -64,7 +65,11 @@ class NodeConfig(Section, frozen=True):
     ] = "holdfast-data"
     partitions: Annotated[
         int,
-        Meta(ge=1, le=1_024, description="Number of partitions. Fixed when the data directory is first used."),
+        Meta(
+            ge=1,
+            le=PARTITIONS_MAX,
+            description="Number of partitions. Once the data directory is in use, only repartitioning can raise it.",
+        ),
     ] = 4
     processes: Annotated[
         int,

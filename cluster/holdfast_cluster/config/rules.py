@@ -121,10 +121,12 @@ def _refused_processes(config: Config) -> Refusal | None:
     elif node.role == "log":
         why = "a node with the role log runs as one process"
     elif node.processes > node.partitions:
+        enough = -(-node.processes // node.partitions) * node.partitions
         why = (
             f"there are only {node.partitions} partitions, and each is served by one process. Use at most "
-            f"{node.partitions} processes, or set node.partitions to a multiple of {node.processes} before the data "
-            "directory is first used"
+            f"{node.partitions} processes, or more partitions: set node.partitions if the data directory is "
+            f"new. Otherwise stop all nodes and run `holdfast cluster recover DIRECTORY... --partitions {enough}`, or "
+            f"restore a backup with `holdfast restore URL --partitions {enough}`"
         )
     elif len(node.name) > SERVER_NAME_LENGTH_MAX:
         why = f"several processes need a node.name of at most {SERVER_NAME_LENGTH_MAX} characters"

@@ -3,11 +3,14 @@
 ::
 
     for each partition:  copy a survivor's tables ─▶ check every row ─▶ replay its log to the end
-    then:                repair and pause all partitions ─▶ write a WAL that continues after them, with the public logs
+    then:                repair and pause them ─▶ repartition, if asked ─▶ write a WAL that continues after them
 
 A log is replayed beyond its commit index, because the lost nodes may have committed and acknowledged those entries. The
 survivors are only read. The coordination group is not recovered: the new node founds one, as it holds nothing that
 can't be rebuilt.
+
+Repartitioning a stopped cluster takes the same steps, but must lose nothing, so it needs a majority of each group.
+Once those directories are marked as replaced, the others can't elect a leader, so the cluster may keep its name.
 """
 
 from __future__ import annotations
@@ -22,11 +25,12 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from holdfast_cluster.backup.repartition import repartition
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.rules import parse_members
-from holdfast_cluster.recovery.survivors import RecoveryRefused, Survivor, Survivors
+from holdfast_cluster.recovery.survivors import RecoveryRefused, Survivor, Survivors, require_quorum
 from holdfast_log.node.founding import TERM_MARGIN, NewWal
-from holdfast_log.node.succession import write_predecessors, write_successor
+from holdfast_log.node.succession import write_generation, write_predecessors, write_successor
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
@@ -63,18 +67,23 @@ class Recovered(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
-def check_settings(survivors: Survivors, config: Config) -> None:
+def check_settings(survivors: Survivors, config: Config, *, repartitions: bool = False) -> None:
     """Raise RecoveryRefused unless a node with these settings can run the recovered cluster."""
     node, partitions = config.node, 0 if config.node.role == "log" else config.node.partitions
-    if node.cluster in survivors.replaced_clusters:
+    if node.cluster in survivors.replaced_clusters and not (repartitions and node.cluster == survivors.cluster):
         raise RecoveryRefused(
             f"node.cluster is {node.cluster!r}, the name of the old cluster. Give the recovered cluster a new name in "
             "the settings of all its nodes; that is what shuts out the old members"
         )
-    if partitions != survivors.partitions:
+    if partitions != survivors.partitions and not (repartitions and partitions):
         raise RecoveryRefused(
-            f"node.partitions and node.role give {partitions} partitions, but the cluster has {survivors.partitions}"
+            f"node.partitions and node.role give {partitions} partitions, but the cluster has {survivors.partitions}; "
+            "to multiply that number, pass --partitions"
         )
+    if repartitions and len({each.generation for each in survivors.directories}) > 1:
+        newest = max(survivors.directories, key=lambda each: each.generation)
+        older = min(survivors.directories, key=lambda each: each.generation)
+        raise RecoveryRefused(f"{older.path} predates the cluster in {newest.path}, which was restored; leave it out")
     if config.log.public_logs < survivors.public_logs:
         raise RecoveryRefused(
             f"log.public_logs is {config.log.public_logs}, but the cluster has {survivors.public_logs}"
@@ -101,18 +110,28 @@ async def rebuild(
 ) -> Recovered:  # fmt: skip
     """Write the new node's data into the empty ``directory``, durably. It blocks the event loop.
 
-    Raises RecoveryRefused if a group has no usable replica, unless ``accept_lost`` is set. Raises LogError, StoreError,
+    ``config`` may have a multiple of the survivors' number of partitions. Raises RecoveryRefused if a group then lacks
+    a majority, or if it has no usable replica and ``accept_lost`` is not set. Raises LogError, StoreError,
     UnknownCommand or OSError too.
     """
     warnings = [warning for each in survivors.directories for warning in each.warnings]
+    partitions = config.node.partitions if survivors.partitions else 0
+    repartitions = partitions != survivors.partitions
+    if repartitions:
+        for number in (*range(survivors.partitions), *map(public_log_group, range(survivors.public_logs))):
+            require_quorum(number, survivors.ranked(number), warnings)
     logs = [public_log_group(number) for number in range(config.log.public_logs)]
     groups: list[RecoveredGroup] = []
     stores: list[LmdbStore] = []
     async with AsyncExitStack() as stack:
         for partition in range(survivors.partitions):
             progress(f"recovering partition {partition} of {survivors.partitions}")
-            store, group = await _recover_partition(survivors, partition, directory, warnings)
+            replicas = await _ranked_replicas(survivors, partition, directory)
+            store, group = await _recover_partition(replicas, partition, directory, warnings)
             stack.push_async_callback(store.close)
+            if repartitions:  # Better replicas may have been unusable.
+                nodes = [*(each.identity.node for each in replicas), ""]
+                require_quorum(partition, replicas[nodes.index(group.node) :], warnings)
             stores.append(store)
             groups.append(group)
         start_index = max((group.last_index for group in groups), default=0) + INDEX_MARGIN
@@ -120,7 +139,7 @@ async def rebuild(
             FileDisk(),
             str(directory),
             NodeIdentity(config.node.cluster, config.node.name),
-            partitions=survivors.partitions,
+            partitions=partitions,
             voters=[config.node.name],
             term=survivors.term + TERM_MARGIN,
             segment_bytes=config.log.segment_size_bytes,
@@ -133,12 +152,19 @@ async def rebuild(
                 _require_all(groups, warnings)
             progress("repairing the partitions")
             repairs = repair(stores, start_index, now_ms) if stores else None
-            for partition, store in enumerate(stores):
+            for store in stores:
                 await store.flush(start_index)
+            start_index = await repartition(
+                directory, stores, partitions, index=start_index, now_ms=now_ms, progress=progress
+            )
+            for partition in range(partitions):
                 wal.start_group(partition, start_index)
             wal.finish()
     (directory / RESTORED).touch(mode=0o600)
-    write_predecessors(FileDisk(), str(directory), survivors.replaced_clusters)
+    predecessors = [name for name in survivors.replaced_clusters if name != config.node.cluster]
+    write_predecessors(FileDisk(), str(directory), predecessors)
+    if config.node.cluster == survivors.cluster:
+        write_generation(FileDisk(), str(directory), max(now_ms, survivors.directories[0].generation + 1))
     return Recovered(groups, repairs, warnings)
 
 
@@ -163,11 +189,11 @@ def _require_all(groups: list[RecoveredGroup], warnings: list[str]) -> None:
 
 
 async def _recover_partition(
-    survivors: Survivors, partition: int, directory: Path, warnings: list[str]
+    replicas: list[Survivor], partition: int, directory: Path, warnings: list[str]
 ) -> tuple[LmdbStore, RecoveredGroup]:
     """Return the tables after the last entry of the best usable replica, or empty tables if there is none."""
     tables, name = directory / "partitions" / str(partition), group_name(partition)
-    for survivor in await _ranked_replicas(survivors, partition, directory):
+    for survivor in replicas:
         async with AsyncExitStack() as on_failure:
             tables.mkdir(parents=True)
             on_failure.callback(shutil.rmtree, tables)

@@ -12,9 +12,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast_log.node.succession import read_predecessors, read_successor
+from holdfast_log.node.succession import read_generation, read_predecessors, read_successor
+from holdfast_log.raft.membership import decode_configuration
+from holdfast_log.raft.quorum import Vote
 from holdfast_log.runtime.disk import FileDisk
-from holdfast_log.types import PUBLIC_LOG_FIRST, WalCorrupted
+from holdfast_log.types import PUBLIC_LOG_FIRST, WalCorrupted, group_name
 from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, lock_directory, read_identity
 from holdfast_log.wal.partition_index import PartitionIndex
 from holdfast_log.wal.reader import ReadOnlyDisk, WalReader
@@ -35,6 +37,7 @@ class Survivor:
     """None if the write-ahead log is missing or damaged. The tables are still a valid, slightly older state."""
     warnings: list[str]
     predecessors: tuple[str, ...]
+    generation: int
 
     def log(self, group: int) -> PartitionIndex | None:
         """Return the state of the group's log, or None if this node has never received any of it."""
@@ -80,6 +83,27 @@ class Survivors:
         return sorted(found, key=rank, reverse=True)
 
 
+def require_quorum(group: int, replicas: Sequence[Survivor], warnings: Sequence[str]) -> None:
+    """Raise RecoveryRefused unless the first of these ranked replicas is certain to have every acknowledged entry.
+
+    That is so if the others could elect it. The error cites the ``warnings``, which may name the cause.
+    """
+    logs = {each.identity.node: log for each in replicas if (log := each.log(group)) is not None}
+    memberships = next((log.memberships for log in logs.values()), [])
+    needed = "a majority of its replicas"
+    if memberships:
+        voters = decode_configuration(memberships[-1][1]).voters
+        if voters.result(dict.fromkeys(logs, True), {node for node, log in logs.items() if log.flagged}) is Vote.WON:
+            return
+        needed += f" ({', '.join(sorted(voters.all()))})"
+    problems = "".join(f"\n  {warning}" for warning in warnings)
+    raise RecoveryRefused(
+        f"repartitioning could lose acknowledged work: {group_name(group)} needs {needed}, but the directories have "
+        f"intact ones of {', '.join(sorted(logs)) or 'no node'}. Pass the data directories of all nodes. If they are "
+        f"lost, recover without --partitions first, and then repartition the result{problems}"
+    )
+
+
 @contextmanager
 def open_survivors(paths: Sequence[Path]) -> Iterator[Survivors]:
     """Lock and scan the directories, with those of their servers' further processes.
@@ -119,4 +143,5 @@ def _open(path: Path, stack: ExitStack) -> Survivor:
         warnings.append(f"the write-ahead log in {path} is unusable, so only its tables count: {error}")
     if successor := read_successor(disk, str(path)):
         warnings.append(f"{path} was already recovered as cluster {successor!r}, and has nothing that happened there")
-    return Survivor(path, identity, partitions, wal, warnings, read_predecessors(disk, str(path)))
+    generation = read_generation(disk, str(path))
+    return Survivor(path, identity, partitions, wal, warnings, read_predecessors(disk, str(path)), generation)

@@ -7,7 +7,7 @@ itself. An old majority that can't reach the recovered node can't be stopped in 
 
 A restored cluster may keep its name, but its logs differ from the old ones in committed entries. So a restore starts a
 *generation*, identified by its time, and nodes of different generations never connect. A node without any entry adopts
-the latest generation that it meets.
+the latest generation that it meets. Repartitioning a stopped cluster starts a generation too.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ GENERATION = "generation"
 class ClusterRestored(WrongDirectory):
     def __init__(self, directory: str) -> None:
         super().__init__(
-            f"{directory} holds data from before this cluster was restored from a backup. To join the restored "
-            "cluster, start this node on an empty data directory"
+            f"{directory} holds data from before this cluster was restored from a backup or repartitioned. To "
+            "join it again, start this node on an empty data directory"
         )
 
 

@@ -81,7 +81,8 @@ def claim_directory(disk: Disk, directory: str, identity: NodeIdentity, partitio
     if stored.partitions != partitions:
         raise WrongDirectory(
             f"{directory} holds data of {stored.partitions} partitions, this node is configured for {partitions}; "
-            "the number can't be changed"
+            f"set node.partitions={stored.partitions}. To multiply the number, stop all nodes and run "
+            "`holdfast cluster recover --partitions N`, or restore a backup with `holdfast restore --partitions N`"
         )
     return Claim(fresh=False, founded_alone=stored.alone)
 

@@ -103,19 +103,23 @@ def apply_run_job_item(context: ApplyContext, command: c.RunJobItem) -> None:
         context.reply(command.request, Outcome.CONFLICT)
         return
     outcome, detail = _carry_out(context, command)
-    action, progress = command.action, part.progress
+    action = command.action
     new_id = action.new_id if isinstance(action, c.RestartInvocation) and outcome is Outcome.DONE else b""
     item = JobItem(outcome.value, detail, new_id)
-    if outcome in DONE_OUTCOMES:
-        progress = replace(progress, done=progress.done + 1)
-    elif outcome in SKIPPED_OUTCOMES:
-        progress = replace(progress, skipped=progress.skipped + 1)
-    else:
-        failures = (*progress.failures, (command.id, item))[:FAILURES_MAX]
-        progress = replace(progress, failed=progress.failed + 1, failures=failures)
     context.storage.put(t.JOB_ITEMS, key, sub, item)
-    context.storage.put(t.JOB_PARTS, b"", key, JobPart(part.stage, progress))
+    context.storage.put(t.JOB_PARTS, b"", key, JobPart(part.stage, with_outcome(part.progress, command.id, item)))
     context.reply(command.request, Outcome.DONE)
+
+
+def with_outcome(progress: JobProgress, invocation_id: bytes, item: JobItem) -> JobProgress:
+    """Return the counts after one of their pending items has got its outcome."""
+    outcome = Outcome(item.outcome)
+    if outcome in DONE_OUTCOMES:
+        return replace(progress, done=progress.done + 1)
+    if outcome in SKIPPED_OUTCOMES:
+        return replace(progress, skipped=progress.skipped + 1)
+    failures = (*progress.failures, (invocation_id, item))[:FAILURES_MAX]
+    return replace(progress, failed=progress.failed + 1, failures=failures)
 
 
 def _carry_out(context: ApplyContext, command: c.RunJobItem) -> tuple[Outcome, str]:

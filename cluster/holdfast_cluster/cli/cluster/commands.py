@@ -84,7 +84,8 @@ def status(address: str, as_json: bool) -> None:
 @click.argument("nodes", metavar="NAME=HOST[:PORT]...", nargs=-1, required=True)
 @click.option("--directory", "-d", metavar="DIRECTORY", default=".", help="Where to write the files.  [default: .]")
 @click.option("--name", metavar="TEXT", help="Name of the cluster; by default a unique one is generated.")
-@click.option("--partitions", type=int, default=8, show_default=True, help="Can't be changed later.")
+@click.option("--partitions", type=int, default=8, show_default=True, help="At least the number of processes that "
+              "the cluster will have; raising it later takes a stop.")  # fmt: skip
 @click.option("--replication", type=int, default=3, show_default=True, help="Replicas per partition.")
 @click.option("--secrets", metavar="DIRECTORY", help="Where the nodes will find certificates and tokens.  [default: "
               "/etc/holdfast; on 127.0.0.1 they need none]")  # fmt: skip

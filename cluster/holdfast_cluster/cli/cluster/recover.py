@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from holdfast_cluster.cli.common.durations import now_ms
-from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
 
@@ -30,9 +30,13 @@ what may be lost:
     and, in partition 0, deployments, limits and service settings. Steps whose results are lost run again.
   - Delivered outbox rows, which the app must write again. Kafka readers send lost records again by themselves.
   - The replication factor, drained nodes and chosen leaders; cluster.replication applies again."""
+NOTHING_IS_LOST = """
+The directories have a majority of each group, so everything that their cluster acknowledged is kept. Steps that were
+running when it stopped run again. Drained nodes and chosen leaders are forgotten; cluster.replication applies again.
+"""
 
 
-@click.command(short_help="Rebuild the cluster after losing a majority.")
+@click.command(short_help="Rebuild after losing a majority, or repartition.")
 @click.argument("directories", metavar="SURVIVING_DIRECTORY...", nargs=-1, required=True)
 @click.option("--data-dir", metavar="DIRECTORY", help="The new node's data directory (node.data_dir); must be empty.")
 @click.option(
@@ -41,12 +45,14 @@ what may be lost:
 @click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
 @click.option("--accept-lost-partitions", "accept_lost", is_flag=True,
               help="Start partitions and public logs that have no surviving replica empty.")  # fmt: skip
+@click.option("--partitions", type=int, metavar="N",
+              help="Repartition a stopped cluster: N is a multiple of its number (node.partitions).")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
 @yes_option
 @dry_run_option
 def recover(
     directories: tuple[str, ...], data_dir: str | None, config_file: str | None, settings: tuple[str, ...],
-    accept_lost: bool, as_json: bool, yes: bool,
+    accept_lost: bool, partitions: int | None, as_json: bool, yes: bool,
 ) -> None:  # fmt: skip
     """Rebuild a cluster that has lost a majority of its disks, from the data directories that survived.
 
@@ -56,21 +62,29 @@ def recover(
     and an interrupted recovery can be run again. The cluster starts paused. --dry-run recovers into a temporary
     directory (TMPDIR) and deletes it.
 
+    With --partitions it multiplies the number of partitions of a stopped cluster or a single node. Pass the directories
+    of all nodes; it refuses if anything could be lost. All ids stay valid, and the cluster may keep its name.
+
     \b
     Examples:
       holdfast cluster recover /var/lib/holdfast.old --config /etc/holdfast/node-1.toml --dry-run
       holdfast cluster recover node-1 node-4 --data-dir new --set node.cluster=shop-2
+      holdfast cluster recover holdfast-data --data-dir holdfast-data-16 --partitions 16
     """
     import asyncio
     from tempfile import TemporaryDirectory
 
     from holdfast_cluster.cli.node.config import load_config
+    from holdfast_cluster.cli.node.restore import shown_or_logged
     from holdfast_cluster.recovery.rebuild import check_settings, rebuild, retire
     from holdfast_cluster.recovery.survivors import open_survivors
     from holdfast_log.node.founding import check_empty, new_directory
 
     if as_json and not (yes or is_dry_run()):
         raise click.UsageError("--json can't ask for confirmation: add --yes or --dry-run")
+    repartitions = partitions is not None
+    if repartitions and accept_lost:
+        raise click.UsageError("recover with --accept-lost-partitions first, then repartition the result")
     with _reporting_errors(), open_survivors([Path(each) for each in directories]) as survivors:
         defaults = {
             "node.name": survivors.directories[0].identity.node.partition("+")[0],
@@ -78,31 +92,49 @@ def recover(
             "node.partitions": survivors.partitions or 1,
             "log.public_logs": survivors.public_logs or 1,
         }
-        config = load_config(config_file, None, None, settings, {"node.data_dir": data_dir}, defaults)
-        check_settings(survivors, config)
+        if partitions is not None:
+            _check_partitions(survivors.partitions, partitions)
+            defaults["node.name"] = min(each.identity.node.partition("+")[0] for each in survivors.directories)
+        flags = {"node.data_dir": data_dir, "node.partitions": partitions}
+        config = load_config(config_file, None, None, settings, flags, defaults)
+        check_settings(survivors, config, repartitions=repartitions)
+        divided = f", with {partitions} partitions instead of {survivors.partitions}" if repartitions else ""
         target = Path(config.node.data_dir)
         check_empty(target)
         with TemporaryDirectory(prefix="holdfast-recover-") if is_dry_run() else new_directory(target) as directory:
             with Progress() as progress:
+                show = progress.show if as_json else shown_or_logged(progress, each_step=repartitions)
                 recovered = asyncio.run(
-                    rebuild(survivors, config, Path(directory), accept_lost=accept_lost, now_ms=now_ms(),
-                            progress=progress.show)
-                )  # fmt: skip
+                    rebuild(survivors, config, Path(directory), accept_lost=accept_lost, now_ms=now_ms(), progress=show)
+                )
             if not as_json:
-                _print_findings(recovered)
+                _print_findings(recovered, repartitions=repartitions)
             if not is_dry_run():
-                question = f"Replace cluster {survivors.cluster!r} with {config.node.cluster!r}?"
+                question = f"Replace cluster {survivors.cluster!r} with {config.node.cluster!r}{divided}?"
                 if not yes and not click.confirm(question, err=True):
                     raise CommandFailed("the recovery was not confirmed; the surviving data is unchanged", FAILED)
                 # The directory is durable, but counts as unfinished until the survivors are marked.
                 for warning in retire(survivors, config.node.cluster):
                     click.echo(printable(f"warning: {warning}"), err=True)
     if as_json:
-        print_json(msgspec.to_builtins(recovered) | {"data_dir": config.node.data_dir, "dry_run": is_dry_run()})
+        result = {"data_dir": config.node.data_dir, "partitions": partitions or survivors.partitions}
+        print_json(msgspec.to_builtins(recovered) | result | {"dry_run": is_dry_run()})
     elif is_dry_run():
-        click.echo(printable(f"would recover cluster {survivors.cluster} as {config.node.cluster} in {target}"))
+        click.echo(
+            printable(f"would recover cluster {survivors.cluster} as {config.node.cluster} in {target}{divided}")
+        )
     else:
-        _print_next_steps(config)
+        _print_next_steps(config, divided)
+
+
+def _check_partitions(partitions: int, wanted: int) -> None:
+    from holdfast_cluster.cli.node.restore import check_partitions
+
+    if not partitions:
+        raise CommandFailed(f"--partitions {wanted}: the cluster has only public logs, and no partitions", USAGE)
+    if wanted == partitions:
+        raise CommandFailed(f"--partitions {wanted}: the cluster has that many already", USAGE)
+    check_partitions(partitions, wanted)
 
 
 @contextmanager
@@ -118,7 +150,7 @@ def _reporting_errors() -> Iterator[None]:
         raise CommandFailed(str(error), FAILED, "correct the cause, and run the command again") from error
 
 
-def _print_findings(recovered: Recovered) -> None:
+def _print_findings(recovered: Recovered, *, repartitions: bool) -> None:
     from holdfast_cluster.admin.display import format_time
 
     for warning in recovered.warnings:
@@ -133,6 +165,9 @@ def _print_findings(recovered: Recovered) -> None:
         for group in recovered.groups
     ]
     print_table(["group", "replica of", "last entry>", "last change"], rows, empty="no groups")
+    if repartitions:
+        click.echo(NOTHING_IS_LOST)
+        return
     click.echo(MAY_BE_LOST)
     if recovered.repairs is not None:
         click.echo("\nbetween the partitions:")
@@ -161,13 +196,14 @@ def _describe(repairs: Repairs) -> Iterator[str]:
         yield f"Schedule {name} was lost, and is created again from its code."
 
 
-def _print_next_steps(config: Config) -> None:
+def _print_next_steps(config: Config, divided: str) -> None:
     node = config.node
     settings = f"node.name={node.name}, node.cluster={node.cluster}, node.partitions={node.partitions}"
-    click.echo(printable(f"recovered into {node.data_dir}; next:"))
+    click.echo(printable(f"recovered into {node.data_dir}{divided}; next:"))
     click.echo(
         f"""  1. Start this node with {settings} and log.public_logs={config.log.public_logs}.
   2. The cluster is paused. Inspect it, then run `holdfast cluster resume` to start invocations, timers and schedules.
-  3. Start further nodes on empty data directories, with node.cluster={node.cluster}. Until they have caught up, keep
-     the surviving directories: the new one is the only replica."""
+  3. Start further nodes on empty data directories, with node.cluster={node.cluster} and \
+node.partitions={node.partitions}.
+     Until they have caught up, keep the old directories: the new one is the only replica."""
     )

@@ -6,6 +6,7 @@ A *bookmark* records how far a Kafka subscription has read one Kafka partition.
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import tempfile
 import time
@@ -23,6 +24,7 @@ from holdfast_cluster.backup.archive import Archive, open_store
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.backup.object_store import BackupError
 from holdfast_cluster.backup.record import read_contents
+from holdfast_cluster.backup.repartition import count_problem
 from holdfast_cluster.backup.restore import Restored
 from holdfast_cluster.backup.restore import restore as restore_archive
 from holdfast_cluster.cli.common.durations import WhenType, now_ms
@@ -73,6 +75,12 @@ class _UntilType(WhenType):
     is_flag=True,
     help="Restore what there is even if it ends before --until or before the archive's record, and say what it lacks.",
 )
+@click.option(
+    "--partitions",
+    type=int,
+    metavar="N",
+    help="Restore into N partitions, a multiple of the backup's (node.partitions).",
+)
 @click.option("--config", "-c", "config_file", metavar="FILE", help="The new node's TOML file, for its names.")
 @click.option("--set", "settings", multiple=True, metavar="SECTION.NAME=VALUE", help="Override a setting; repeatable.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
@@ -82,6 +90,7 @@ def restore(
     data_dir: str | None,
     until: datetime | float | None,
     allow_incomplete: bool,
+    partitions: int | None,
     config_file: str | None,
     settings: tuple[str, ...],
     as_json: bool,
@@ -92,44 +101,59 @@ def restore(
     directories and receive the data from it. The cluster starts paused, until `holdfast cluster resume`. An interrupted
     restore can be run again. --dry-run restores into a temporary directory (TMPDIR) and deletes it.
 
+    --partitions multiplies the number of partitions; all data and all ids are kept. For a cluster that you can stop,
+    `holdfast cluster recover --partitions` does the same without a backup.
+
     Exit code 1 if the backup does not reach --until, or the time that the archive's record states.
 
     \b
     Examples:
       holdfast restore s3://backups/holdfast --config /etc/holdfast/node-1.toml
       holdfast restore file:///mnt/backups --data-dir /var/lib/holdfast --until 2026-03-01T12:00:00Z
+      holdfast restore s3://backups/holdfast --config /etc/holdfast/node-1.toml --partitions 16
     """
     until_ms = _until_ms(until)
     with reporting_errors(), Progress() as progress:
         archive = find_archive(url)
         archived = _archived_settings(archive)
-        config = load_config(config_file, None, None, settings, {"node.data_dir": data_dir}, archived)
-        _check_settings(config, archived)
+        partitions_before = archived["node.partitions"]
+        check_partitions(partitions_before, partitions)
+        flags = {"node.data_dir": data_dir, "node.partitions": partitions}
+        config = load_config(config_file, None, None, settings, flags, archived)
+        _check_settings(config, archived, partitions)
         check_empty(Path(config.node.data_dir))
-        show = progress.show if sys.stderr.isatty() or as_json else _progress_lines()
+        show = progress.show if as_json else shown_or_logged(progress, each_step=partitions is not None)
         if is_dry_run():
-            restored = try_out(archive, until_ms, show, allow_incomplete=allow_incomplete)
+            restored = try_out(archive, until_ms, show, allow_incomplete=allow_incomplete, partitions=partitions)
         else:
             restored = asyncio.run(restore_archive(archive, config, until_ms, show, allow_incomplete=allow_incomplete))
     if as_json:
-        print_json(result_document(archive, restored) | {"data_dir": config.node.data_dir, "dry_run": is_dry_run()})
+        target = {"data_dir": config.node.data_dir, "partitions": config.node.partitions, "dry_run": is_dry_run()}
+        print_json(result_document(archive, restored) | target)
         return
     for problem in restored.damaged:
         click.echo(printable(f"warning: {problem}; another object stood in for it"), err=True)
     print_groups(restored)
     verb = "would restore" if is_dry_run() else "restored"
-    click.echo(f"{verb} {archive.url} into {config.node.data_dir}")
+    is_divided = config.node.partitions != partitions_before
+    divided = f", with {config.node.partitions} partitions instead of {partitions_before}" if is_divided else ""
+    click.echo(f"{verb} {archive.url} into {config.node.data_dir}{divided}")
     _print_next_steps(config, restored)
 
 
 def try_out(
-    archive: Archive, until_ms: int | None, progress: Callable[[str], None], *, allow_incomplete: bool = False
+    archive: Archive,
+    until_ms: int | None,
+    progress: Callable[[str], None],
+    *,
+    allow_incomplete: bool = False,
+    partitions: int | None = None,
 ) -> Restored:
     """Restore into a temporary directory, and delete it. Raises CommandFailed."""
     with reporting_errors(), tempfile.TemporaryDirectory(prefix="holdfast-restore-") as directory:
         archived = _archived_settings(archive)
         config = Config(
-            node=NodeConfig(data_dir=directory, partitions=archived["node.partitions"]),
+            node=NodeConfig(data_dir=directory, partitions=partitions or archived["node.partitions"]),
             log=LogConfig(public_logs=archived["log.public_logs"], segment_size_bytes=1024 * 1024),
         )
         return asyncio.run(restore_archive(archive, config, until_ms, progress, allow_incomplete=allow_incomplete))
@@ -243,10 +267,17 @@ def _archived_settings(archive: Archive) -> dict[str, int]:
     return {"node.partitions": contents.manifest.partitions, "log.public_logs": contents.public_logs}
 
 
-def _check_settings(config: Config, archived: dict[str, int]) -> None:
+def check_partitions(partitions: int, wanted: int | None) -> None:
+    """Raise CommandFailed if ``--partitions`` names a number that a cluster with ``partitions`` can't get."""
+    if wanted is not None and (problem := count_problem(partitions, wanted)):
+        raise CommandFailed(f"--partitions {wanted}: {problem}", USAGE)
+
+
+def _check_settings(config: Config, archived: dict[str, int], wanted: int | None) -> None:
     partitions, logs = archived["node.partitions"], archived["log.public_logs"]
-    if config.node.partitions != partitions:
-        raise CommandFailed(f"node.partitions is {config.node.partitions}, but the backup has {partitions}", USAGE)
+    if wanted is None and config.node.partitions != partitions:
+        problem = f"node.partitions is {config.node.partitions}, but the backup has {partitions}"
+        raise CommandFailed(f"{problem}; to multiply that number, pass --partitions", USAGE)
     if config.log.public_logs < logs:
         raise CommandFailed(f"log.public_logs is {config.log.public_logs}, but the backup has {logs}", USAGE)
     if (first := min(parse_members(config.cluster.nodes), default=config.node.name)) != config.node.name:
@@ -255,13 +286,20 @@ def _check_settings(config: Config, archived: dict[str, int]) -> None:
         raise CommandFailed("cluster.join is set, but the restored node founds a cluster: set cluster.nodes", USAGE)
 
 
-def _progress_lines() -> Callable[[str], None]:
-    printed_at = time.monotonic()
+def shown_or_logged(progress: Progress, *, each_step: bool) -> Callable[[str], None]:
+    """Return a function that shows progress on a terminal, and otherwise writes a line every few seconds.
+
+    With ``each_step`` it also writes the first text of each kind, as told by the words before its first number.
+    """
+    if sys.stderr.isatty():
+        return progress.show
+    printed_at, printed_step = time.monotonic(), ""
 
     def show(text: str) -> None:
-        nonlocal printed_at
-        if time.monotonic() - printed_at >= PROGRESS_LINE_SECONDS:
-            printed_at = time.monotonic()
+        nonlocal printed_at, printed_step
+        step = re.split(r"\d", text, maxsplit=1)[0] if each_step else ""
+        if step != printed_step or time.monotonic() - printed_at >= PROGRESS_LINE_SECONDS:
+            printed_at, printed_step = time.monotonic(), step
             click.echo(text, err=True)
 
     return show

@@ -1,0 +1,129 @@
+"""Multiplies the number of partitions, offline, on the tables of all partitions at a consistent cut.
+
+::
+
+    deliver every message between the parents ─▶ for each parent: copy each row to the child that owns it
+
+With no message in flight, the children inherit no outbox and no numbers from each other. `model.division` says where
+each row goes. Both steps are generators, so that the caller can write the changes back while they run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.jobs import with_outcome
+from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.job import JobPart, JobProgress
+from holdfast_partition_processor.model.state_list import SEGMENT_ITEMS, item_key, list_id
+
+Children = Mapping[int, t.Storage]
+"""The tables of one parent's children, by their numbers."""
+
+
+def deliver_messages(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Iterator[int]:
+    """Apply the messages of all outboxes, and those that they cause, as the entries after ``index``.
+
+    Yields each entry's index. A target ignores what it has already, as it does in a running cluster. The actions are
+    dropped, since a new leader derives them from the tables.
+    """
+    machines = [StateMachine(storage, number, len(partitions)) for number, storage in enumerate(partitions)]
+    index_before = None
+    while index != index_before:
+        index_before = index
+        for source, storage in enumerate(partitions):
+            for group in list(storage.scan_groups(t.OUTBOX, b"")):
+                for sub, message in storage.scan(t.OUTBOX, group):
+                    index += 1
+                    ingest = c.Ingest(source, int.from_bytes(sub, "big"), message)
+                    machines[int.from_bytes(group, "big")].apply(index, c.Batch(c.FORMAT_VERSION, now_ms, (ingest,)))
+                    storage.delete(t.OUTBOX, group, sub)
+                    yield index
+
+
+def divide(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """Write the parent's rows into its empty children. After each row, yield the number of the child that got it.
+
+    Raises MisplacedRow.
+    """
+    yield from _copy(parent, family, children, t.META)  # First, because the format decides how a file stores the rest.
+    yield from _copy_invocations(parent, family, children)
+    for table in t.ALL_TABLES:
+        if table.division is t.Division.REWRITTEN:
+            yield from _REWRITERS[table.name](parent, family, children)
+        elif not (table.is_chunked or table is t.INVOCATIONS or table is t.META):
+            yield from _copy(parent, family, children, table)
+
+
+def _copy(parent: t.TableReader, family: Family, children: Children, table: t.Table[Any]) -> Iterator[int]:
+    heirs_of = family.heirs(parent, table)
+    for group in parent.scan_groups(table, b""):
+        for sub, row in parent.scan(table, group):
+            for number in heirs_of(group, sub):
+                children[number].put(table, group, sub, row)
+                yield number
+
+
+def _copy_invocations(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """Copy each invocation together with its chunked groups, which a file can only store beside its row."""
+    heirs_of = family.heirs(parent, t.INVOCATIONS)
+    for group, invocation in parent.scan(t.INVOCATIONS, b""):
+        [number] = heirs_of(b"", group)
+        child = children[number]
+        child.put_invocation(group, invocation)
+        yield number
+        for table in t.CHUNKED_TABLES:
+            for sub, row in parent.scan(table, group):
+                child.put(table, group, sub, row)
+                yield number
+
+
+def _rewrite_list_items(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """An item's key is a hash that does not reveal its object, so the items are found through their lists."""
+    heirs_of = family.heirs(parent, t.LISTS)
+    for owner in parent.scan_groups(t.LISTS, b""):
+        for name, head in parent.scan(t.LISTS, owner):
+            [number] = heirs_of(owner, name)
+            for position in range(head.stored - head.stored % SEGMENT_ITEMS, head.end, SEGMENT_ITEMS):
+                segment, _ = item_key(list_id(owner, name), position)
+                for sub, item in parent.scan(t.LIST_ITEMS, segment):
+                    children[number].put(t.LIST_ITEMS, segment, sub, item)
+                    yield number
+
+
+def _rewrite_jobs(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """Give each child its parent's cut-off. The job's runner learns the number of partitions from them."""
+    number = family.children[0]
+    for key, job in parent.scan(t.JOBS, b""):
+        cutoffs_ms = tuple(cutoff_ms for cutoff_ms in job.cutoffs_ms for _ in range(family.factor))
+        children[number].put(t.JOBS, b"", key, replace(job, cutoffs_ms=cutoffs_ms))
+        yield number
+
+
+def _rewrite_job_parts(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """Give each child a part in the same stage, with the counts of its own items."""
+    heirs_of = family.heirs(parent, t.JOB_ITEMS)
+    for key, part in parent.scan(t.JOB_PARTS, b""):
+        counts = dict.fromkeys(family.children, JobProgress())
+        for sub, item in parent.scan(t.JOB_ITEMS, key):
+            [number] = heirs_of(key, sub)
+            progress = replace(counts[number], total=counts[number].total + 1)
+            counts[number] = with_outcome(progress, t.from_sortable_id(sub), item) if item.outcome else progress
+        for number, progress in counts.items():
+            children[number].put(t.JOB_PARTS, b"", key, JobPart(part.stage, progress))
+            yield number
+
+
+_REWRITERS: dict[str, Callable[[t.TableReader, Family, Children], Iterator[int]]] = {
+    t.LIST_ITEMS.name: _rewrite_list_items,
+    t.JOBS.name: _rewrite_jobs,
+    t.JOB_PARTS.name: _rewrite_job_parts,
+}
+assert set(_REWRITERS) == {each.name for each in t.ALL_TABLES if each.division is t.Division.REWRITTEN}
+assert all(each.division is t.Division.GROUP_SORTABLE for each in t.CHUNKED_TABLES), "they follow their invocation"

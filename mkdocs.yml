@@ -93,6 +93,7 @@ nav:
           - platforms.md
           - tracing.md
           - backup.md
+          - repartitioning.md
           - runbook.md
           - upgrading.md
   - Reference:

@@ -49,6 +49,7 @@ class System:
             serving("benchmarks.apps.standard", directory, [Machine()], settings=settings)
         )
         self.address = cluster.grpc[0]
+        self.data_dir = cluster.data(0)
         self.lag_ms = 0
         self.workflows = 0
         self._running = workloads.Running(cluster.ports, [cluster.nodes[0].pid], app.pid)
@@ -87,14 +88,19 @@ def rows(directory: Path, options: argparse.Namespace) -> Iterator[Row]:
             runner.run(backed_up.load(10 * options.seconds))
         yield Row("lag", count, backed_up.lag_ms / 1_000, "s", "<= 5 s")
         subprocess.run([HOLDFAST, "backup", "now", "--address", backed_up.address], check=True, capture_output=True)
+    seconds, peak_mib = measure_command("restore", url, "--data-dir", str(directory / "restored"))
+    yield Row("restore", count, seconds, "s", "300,000 in < 120 s")
+    yield Row("restore memory", count, peak_mib, "MiB", "300,000 in < 500 MiB")
+
+
+def measure_command(*arguments: str) -> tuple[float, float]:
+    """Run `holdfast`, and return its duration in seconds and its peak memory in MiB."""
     started = time.perf_counter()
-    command = [HOLDFAST, "restore", url, "--data-dir", str(directory / "restored")]
-    _, status, usage = os.wait4(subprocess.Popen(command, stdout=subprocess.DEVNULL).pid, 0)
+    _, status, usage = os.wait4(subprocess.Popen([HOLDFAST, *arguments], stdout=subprocess.DEVNULL).pid, 0)
     if status:
-        raise RuntimeError(f"holdfast restore ended with the wait status {status}")
-    yield Row("restore", count, round(time.perf_counter() - started, 2), "s", "300,000 in < 120 s")
+        raise RuntimeError(f"holdfast {arguments[0]} ended with the wait status {status}")
     peak_mib = usage.ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
-    yield Row("restore memory", count, round(peak_mib, 1), "MiB", "300,000 in < 500 MiB")
+    return round(time.perf_counter() - started, 2), round(peak_mib, 1)
 
 
 def main() -> int:

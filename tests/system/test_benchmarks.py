@@ -193,6 +193,12 @@ def test_backup_prints_its_rows() -> None:
     assert rows["restore"]["count"] > 0
 
 
+def test_repartition_prints_its_rows() -> None:
+    rows = {row["what"]: row for row in run_benchmark("repartition --workflows 1")[0]}
+    assert set(rows) == {"directory", "directory memory", "backup", "backup memory"}
+    assert rows["directory"]["count"] > 0
+
+
 def test_overload_prints_the_completions_and_the_latency_of_another_service() -> None:
     rows, _ = run_benchmark("overload --seconds 1 --onset 0.5 --connections 32")
     values = {row["what"]: row["value"] for row in rows}

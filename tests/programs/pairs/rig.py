@@ -82,7 +82,9 @@ def reproducible(seed: int, loop: VirtualLoop) -> Iterator[None]:
 class Rig:
     """Controls one node and one app. Implements the driver interface that `EngineConnection` needs."""
 
-    def __init__(self, loop: VirtualLoop, scenario: Scenario, codec: Codec | None) -> None:
+    def __init__(
+        self, loop: VirtualLoop, scenario: Scenario, codec: Codec | None, resources: Mapping[Any, Any] | None = None
+    ) -> None:
         self._loop = loop
         self._rng = Random(scenario.seed)
         self._scenario = scenario
@@ -95,7 +97,7 @@ class Rig:
         loop.set_exception_handler(lambda _, context: self._failed(context.get("exception") or Exception(context)))
         self.app = _App(
             self._clock, self._wake, replays=scenario.inactivity_seconds == 0, crash_rate=0.0, dice=self._rng,
-            resources={}, interceptors=(), codec=codec, on_failure=lambda *_: None,
+            resources=resources or {}, interceptors=(), codec=codec, on_failure=lambda *_: None,
         )  # fmt: skip
         self.threads = LockstepThreads(loop, self.app._threads[1])
         self.client = Client(timeout=None, codec=codec, connection=EngineConnection(self))
@@ -111,7 +113,7 @@ class Rig:
     # ------------------------------------------------------------ node and app
 
     def _start_node(self) -> None:
-        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario, self._rng)
+        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario, self._rng, self._tables)
         self.app.connect(self._node.process)
         self._clock.scheduler.run_until(lambda: self.failure.done() or self._node.leads)
         if self.failure.done():
@@ -119,6 +121,10 @@ class Rig:
         assert self._node.leads, "the node does not start"
         self._node_is_up.set()
         self._wake()
+
+    def _tables(self, partition: int) -> MemoryStore:
+        """The tables to which a starting node applies its log."""
+        return MemoryStore()
 
     def _wake(self) -> None:
         if not self._is_woken:
@@ -302,8 +308,10 @@ class _Node(EngineNode):
     """An `EngineNode` with several partitions, whose ids and retry delays come from ``rng``."""
 
     def __init__(
-        self, clock: Any, disk: SimulatedDisk, app: _App, failed: Callable[..., None], scenario: Scenario, rng: Random
-    ) -> None:
+        self, clock: Any, disk: SimulatedDisk, app: _App, failed: Callable[..., None], scenario: Scenario, rng: Random,
+        tables: Callable[[int], MemoryStore],
+    ) -> None:  # fmt: skip
+        self._tables = tables
         self._partitions = scenario.partitions
         self._sync_seconds = scenario.sync_seconds
         self._rng = rng
@@ -327,7 +335,7 @@ class _Node(EngineNode):
         for partition in range(self._partitions):
             self.processors[partition] = PartitionProcessor(
                 self._log.group(partition),
-                MemoryStore(),
+                self._tables(partition),
                 partitions=self._partitions,
                 clock_ms=clock_ms,
                 duties=self._duties,

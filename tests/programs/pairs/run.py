@@ -28,13 +28,13 @@ _SECRET = re.compile(rb"secret-([a-z]+):")
 _FLIPPED = bytes(byte ^ 0x5A for byte in range(256))
 
 
-def run(scenario: s.Scenario) -> History:
+def run(scenario: s.Scenario, rig: type[Rig] = Rig) -> History:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner, reproducible(scenario.seed, runner.get_loop()):
-        return runner.run(_run(scenario))
+        return runner.run(_run(scenario, rig))
 
 
-async def _run(scenario: s.Scenario) -> History:
-    director = _Director(scenario)
+async def _run(scenario: s.Scenario, rig: type[Rig]) -> History:
+    director = _Director(scenario, rig)
     playing = asyncio.create_task(director.play())
     try:
         done, _ = await asyncio.wait([playing, director.rig.failure], return_when=asyncio.FIRST_COMPLETED)
@@ -60,12 +60,12 @@ class _Cipher:
 
 
 class _Director:
-    def __init__(self, scenario: s.Scenario) -> None:
+    def __init__(self, scenario: s.Scenario, rig: type[Rig]) -> None:
         self._scenario = scenario
         self._loop: Any = asyncio.get_running_loop()
         self.history = History(scenario)
         self._codec = _Cipher(self.history) if scenario.has_codec else None
-        self.rig = Rig(self._loop, scenario, self._codec)
+        self.rig = rig(self._loop, scenario, self._codec)
         self._ids: dict[str, str] = {}
         self._rules: set[str] = set()
         self._readers: dict[str, asyncio.Task[list[Any]]] = {}

@@ -42,8 +42,8 @@ SHORTER_TIMES = (
 )
 
 
-def config_of(name: str, data_dir: Path, **backup: object) -> Config:
-    settings = {"node.cluster": CLUSTER, "node.name": name, "node.partitions": PARTITIONS, "log.segment_size": "1MiB"}
+def config_of(name: str, data_dir: Path, partitions: int = PARTITIONS, **backup: object) -> Config:
+    settings = {"node.cluster": CLUSTER, "node.name": name, "node.partitions": partitions, "log.segment_size": "1MiB"}
     settings |= {"node.data_dir": str(data_dir), "backup.url": URL} | {f"backup.{key}": backup[key] for key in backup}
     return load(env={}, overrides=settings)
 

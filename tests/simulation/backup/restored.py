@@ -21,21 +21,21 @@ from holdfast_partition_processor.simulation.program import COUNTER
 from holdfast_partition_processor.simulation.tables_file import TablesImage
 from holdfast_partition_processor.simulation.world import World
 from holdfast_partition_processor.tables.store import LmdbStore
-from tests.simulation.backup.bank import ACCOUNTS, PARTITIONS
+from tests.simulation.backup.bank import ACCOUNTS
 
 FINISH_SECONDS_MAX = 30
 
 
 class RestoredCluster:
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, partitions: int) -> None:
         """Start one node on the restored tables, and resume it. Raises Violation if its work does not finish."""
-        world = World(p.Plan(0, 1, p.Settings(partitions=PARTITIONS), (), ()))
+        world = World(p.Plan(0, 1, p.Settings(partitions=partitions), (), ()))
         [self._node] = [node] = world.nodes
-        node.tables = [_resumed_image(data_dir, number) for number in range(PARTITIONS)]
+        node.tables = [_resumed_image(data_dir, number) for number in range(partitions)]
         node.wall_offset_ms = max(image.time_ms for image in node.tables) - EPOCH_MS
         node.disk.close(lock_directory(node.disk, DIRECTORY))
         identity, segment_bytes = NodeIdentity(CLUSTER, node.name), world.plan.settings.segment_bytes
-        with closing(NewWal(node.disk, DIRECTORY, identity, partitions=PARTITIONS, voters=[node.name], term=1,
+        with closing(NewWal(node.disk, DIRECTORY, identity, partitions=partitions, voters=[node.name], term=1,
                             segment_bytes=segment_bytes)) as wal:  # fmt: skip
             wal.start_group(LOG_GROUP, 0)
             for number, image in enumerate(node.tables):

@@ -1,7 +1,8 @@
 """One simulation of a cluster that backs up to a faulty store, and the restores from that store.
 
 The store is copied at some moments, as a disaster would leave it. Each copy that has a record is restored, to its end
-and to an earlier time, and a new cluster finishes the restored work. The rules are:
+and to an earlier time, and a new cluster finishes the restored work. With an odd seed, the restore to an earlier time
+also multiplies the partitions. The rules are:
 
 ==================  ====================================================================================================
 restorable          every time that a record states can be restored, unless it is older than the retention
@@ -181,9 +182,11 @@ class BackupWorld(World):
 
     def _check_restore(self, until_ms: int | None, stated_ms: int) -> None:
         when = f"the restore to {'the end, after ' * (until_ms is None)}{stated_ms - EPOCH_MS} ms"
+        partitions = bank.PARTITIONS * (1 if until_ms is None else (1, 2, 1, 3)[self.plan.seed % 4])
         with TemporaryDirectory(dir=self._directory) as directory:
+            config = config_of("new", Path(directory), partitions)
             try:
-                asyncio.run(restore(_archive(), config_of("new", Path(directory)), until_ms, lambda text: None))
+                asyncio.run(restore(_archive(), config, until_ms, lambda text: None))
             except BackupError as error:
                 latest_ms = error.latest_ms if isinstance(error, NotRestorable) and "has a gap" in str(error) else None
                 if latest_ms is not None and stated_ms <= latest_ms < (until_ms or latest_ms + 1):
@@ -192,7 +195,7 @@ class BackupWorld(World):
                     self._check_restore(latest_ms, stated_ms)
                     return
                 raise Violation("restorable", f"{when}: {error}") from error
-            cluster = RestoredCluster(Path(directory))
+            cluster = RestoredCluster(Path(directory), partitions)
         restored = []
         for transfer in self._transfers:
             number = transfer.call.number

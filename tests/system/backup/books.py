@@ -98,12 +98,13 @@ def stall(node):
         os.kill(node.pid, signal.SIGCONT)
 
 
-def restore_and_audit(url, directory, *options):
+def restore_and_audit(url, directory, *options, partitions=4):
     """Restore into a single node, and run it. Return the command's document, and the ids of the transfers."""
     directory.mkdir()
-    settings = ["node.cluster=copy", "log.segment_size=1MiB"]
+    settings = ["node.cluster=copy", "log.segment_size=1MiB", f"node.partitions={partitions}"]
     single = Cluster(directory, [Machine()], settings=settings)
     overrides = [word for setting in settings for word in ("--set", setting)]
+    overrides += ["--partitions", str(partitions)]
     restored = holdfast("restore", url, "--data-dir", str(single.data(0)), *overrides, *options)
     try:
         single.start()

@@ -1,4 +1,6 @@
-"""An archive that the previous release wrote restores completely, and gets records during a rolling upgrade."""
+"""An archive that the previous release wrote restores completely, even into more partitions, and gets records during a
+rolling upgrade.
+"""
 
 import random
 import shutil
@@ -47,7 +49,7 @@ def test_a_backup_of_the_previous_release_is_restored_and_continued(tmp_path):
         cluster.close()
         assert holdfast("backup", "verify", url, "--all")["complete_until_ms"] >= asked_ms
 
-        restored, booked = restore_and_audit(old_url, tmp_path / "latest")
+        restored, booked = restore_and_audit(old_url, tmp_path / "latest", partitions=8)
         assert (booked, restored["complete_until_ms"]) == (set(before), 0)
     trial = ["restore", old_url, "--data-dir", str(tmp_path / "trial"), "--dry-run", "--until"]
     assert CliRunner().invoke(cli, [*trial, format_time(midway_ms)]).exit_code == 0

@@ -1,0 +1,198 @@
+"""`holdfast cluster recover --partitions` and `holdfast restore --partitions`, in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from holdfast_cluster.backup import repartition
+from holdfast_cluster.backup.repartition import count_problem
+from holdfast_cluster.cli.main import cli
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.node.succession import read_generation, read_predecessors, write_generation
+from holdfast_log.record import Record, RecordKind
+from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.types import WrongDirectory
+from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity
+from holdfast_log.wal.wal import Wal
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.ids import partition_key_of
+from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
+from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_partition_processor.tables.store import LmdbStore
+from tests.cluster.backup.built_archive import BuiltArchive
+from tests.cluster.recovery.test_recover import LOG, WHOLE, calls, files, recover, survivor
+from tests.partition_processor.leader.fakes import invoke
+
+QUARTER = 1 << 62
+
+
+@pytest.fixture
+def nodes(tmp_path) -> list[Path]:
+    """Two of the three nodes; one lacks an entry."""
+    return [survivor(tmp_path / "a", WHOLE), survivor(tmp_path / "b", WHOLE | {1: [2, 5]})]
+
+
+def test_a_majority_is_repartitioned_under_its_old_name_and_is_only_marked(nodes, tmp_path):
+    before, new = [files(each) for each in nodes], tmp_path / "new"
+
+    result = recover(new, *nodes, "--partitions", 4, "--yes", cluster="old")
+
+    assert [calls(new, number) for number in range(4)] == [[1], [], [2, 5], []]
+    assert "dividing partition 0 of 2" in result.stderr
+    assert ("with 4 partitions instead of 2" in result.stdout, "may be lost" in result.stdout) == (True, False)
+    assert sorted(each.name for each in new.glob("partitions*")) == ["partitions"]
+    assert [files(each) for each in nodes] == [
+        was | {at / "replaced-by": b"old\n"} for was, at in zip(before, nodes, strict=True)
+    ]
+    assert (read_generation(FileDisk(), str(new)) > 0, read_predecessors(FileDisk(), str(new))) == (True, ())
+    with pytest.raises(WrongDirectory, match=r"set node\.partitions=4"):
+        asyncio.run(LogNode.open(new, identity=NodeIdentity("old", "first"), partitions=2))
+    again = recover(tmp_path / "again", *nodes, "--partitions", 6, "--yes", "--json")
+    assert json.loads(again.stdout)["partitions"] == 6
+    assert read_predecessors(FileDisk(), str(tmp_path / "again")) == ("old",)
+
+
+def lose_data(node: Path, group: int) -> None:
+    with closing(Wal.open(f"{node}/journal", disk=FileDisk(), identity=NodeIdentity("old", node.name))) as wal:
+        wal.write([Record(group, RecordKind.FLAG, 0, 1)])
+
+
+def damage_tables(node: Path) -> None:
+    (node / "partitions" / "1").mkdir(parents=True)
+    (node / "partitions" / "1" / "data.mdb").write_bytes(b"damaged" * 4_096)
+
+
+@pytest.mark.parametrize(
+    ("harm", "group"),
+    [
+        (lambda node: shutil.rmtree(node / "journal"), "partition 0"),
+        (lambda node: lose_data(node, 1), "partition 1"),
+        (lambda node: lose_data(node, LOG), "log 0"),
+        (damage_tables, "partition 1"),
+    ],
+)
+def test_directories_that_may_lack_acknowledged_work_are_refused(harm, group, nodes, tmp_path):
+    harm(nodes[1])
+    result = recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes")
+    assert (result.exit_code, f"{group} needs a majority of its replicas (a, b, c)" in result.stderr) == (1, True)
+    assert not list(tmp_path.glob("*/replaced-by"))
+
+
+def test_a_directory_from_before_a_restore_does_not_count(nodes, tmp_path):
+    write_generation(FileDisk(), str(nodes[0]), 5)
+    assert f"{nodes[1]} predates" in recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes").stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--partitions", 2], "has that many already"),
+        (["--partitions", 5], "such as 4 or 6"),
+        (["--partitions", 0], "can't be merged"),
+        (["--partitions", 4, "--accept-lost-partitions"], "first, then repartition"),
+        (["--set", "node.partitions=4"], "pass --partitions"),
+    ],
+)
+def test_bad_requests_are_refused_before_anything_is_written(options, message, nodes, tmp_path):
+    result = recover(tmp_path / "new", *nodes, *options, "--yes")
+    assert (result.exit_code != 0, message in result.stderr, (tmp_path / "new").exists()) == (True, True, False)
+
+
+@pytest.mark.parametrize(
+    ("partitions", "wanted", "ending"),
+    [
+        (4, 4, ""),
+        (4, 1_024, ""),
+        (4, 6, "such as 8 or 12"),
+        (4, 18, "such as 16 or 20"),
+        (4, -4, "such as 8 or 12"),
+        (3, 1_026, "the limit is 1024; choose a multiple of 3, such as 1023"),
+        (600, 1_200, "no multiple is within the limit"),
+    ],
+)
+def test_a_refusal_names_counts_that_work(partitions, wanted, ending):
+    problem = count_problem(partitions, wanted)
+    assert (problem.endswith(ending), bool(problem)) == (True, bool(ending)), problem
+
+
+# ---------------------------------------------------------------- from a backup
+
+
+def archive_with(directory: Path, *rows) -> BuiltArchive:
+    """Partition 1 has the ``rows``, and a call for each of its halves."""
+    archive = BuiltArchive(directory / "archive")
+    archive.add_snapshot(0, 0, asyncio.run(archive.tables(0, 0)))
+    archive.add_snapshot(1, 0, asyncio.run(archive.tables(1, 0, *rows)))
+    archive.add_entries(1, 1, invoke(1, key=2 * QUARTER), invoke(2, key=3 * QUARTER))
+    return archive
+
+
+def restore(archive: BuiltArchive, *options):
+    target = ["--data-dir", str(archive.directory.parent / "new"), "--set", "log.segment_size=1MiB"]
+    return CliRunner().invoke(cli, ["restore", archive.url, *target, *map(str, options)], catch_exceptions=False)
+
+
+def test_a_backup_is_restored_into_more_partitions_only_on_request(tmp_path):
+    archive, new = archive_with(tmp_path), tmp_path / "new"
+    assert "pass --partitions" in restore(archive, "--set", "node.partitions=4").stderr
+    assert restore(archive, "--partitions", 3).exit_code == 2
+    assert "with 4 partitions instead of 2" in restore(archive, "--partitions", 4, "--dry-run").stdout
+    assert not new.exists()
+    assert "node.partitions=4" in restore(archive, "--partitions", 4).stdout
+    assert [calls(new, number) for number in range(4)] == [[], [], [1], [2]]
+
+
+def test_a_repartitioning_that_was_killed_can_be_run_again(tmp_path, monkeypatch):
+    archive, new, killed, divide = archive_with(tmp_path), tmp_path / "new", tmp_path / "killed", repartition.divide
+
+    def copy_half_way(parent, family, children):
+        if family.parent == 1 and not killed.exists():
+            shutil.copytree(new, killed)
+        return divide(parent, family, children)
+
+    monkeypatch.setattr(repartition, "divide", copy_half_way)
+    assert restore(archive, "--partitions", 8).exit_code == 0
+    shutil.rmtree(new)
+    killed.rename(new).joinpath(UNFINISHED_RESTORE).stat()
+    assert restore(archive, "--partitions", 4).exit_code == 0
+    assert sorted(each.name for each in new.glob("partitions*/*")) == list("0123")
+    assert [calls(new, number) for number in range(4)] == [[], [], [1], [2]]
+
+
+def test_a_row_in_the_wrong_partition_fails_the_command(tmp_path):
+    result = restore(archive_with(tmp_path, (t.RUNNING, b"", bytes(24), b"")), "--partitions", 4)
+    assert (result.exit_code, "'running' that belongs to partition 0" in result.stderr) == (1, True)
+
+
+def test_large_rows_are_written_back_while_they_are_copied(tmp_path, monkeypatch):
+    key = next(each for each in "abcdefgh" if partition_key_of("diary", each) >= 2 * QUARTER)
+    owner, count, size = t.object_group("diary", key), 40, 100_000
+    items = [(t.LIST_ITEMS, *item_key(list_id(owner, b"l"), n), ListItem(bytes(size), n * size)) for n in range(count)]
+    archive = archive_with(tmp_path, (t.LISTS, owner, b"l", ListHead(1, end=count)), *items)
+    pending, flush = [], LmdbStore.flush
+
+    def measure(store, index):
+        pending.append(store.pending_bytes)
+        return flush(store, index)
+
+    monkeypatch.setattr(LmdbStore, "flush", measure)
+    monkeypatch.setattr(repartition, "PENDING_BYTES_MAX", 10 * size)
+    result = restore(archive, "--partitions", 4)
+    assert (result.exit_code, max(pending) < 7 * size, sum(pending) > count * size) == (0, True, True), result.stderr
+
+
+@pytest.mark.parametrize(
+    "table", [each for each in vars(t).values() if isinstance(each, t.Table)], ids=lambda each: each.name
+)
+def test_every_table_declares_how_its_rows_are_divided(table):
+    assert table in t.ALL_TABLES, "only these are copied"
+    assert table.division in t.Division
+    assert callable(Family(0, 1, 2).heirs(MemoryStorage(), table))

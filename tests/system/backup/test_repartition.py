@@ -1,0 +1,110 @@
+"""Repartitioning on real processes, as docs/repartitioning.md describes it."""
+
+import os
+import random
+import sys
+import time
+
+import pytest
+
+from examples.demo.client import Client
+from examples.demo.cluster import Machine, serving
+from holdfast.log import SyncLogClient
+from tests.system.backup.books import SECONDS_MAX, holdfast, poll, resume_and_audit, transfers, wait_for_more
+from tests.system.cluster.verification import verify
+from tests.system.releases import FIRST, PREVIOUS, SECOND, environment_of
+from tests.waiting import eventually
+
+APP = "tests.system.backup.bank"
+SMALL_SEGMENTS = "log.segment_size=1MiB"
+LONG = pytest.mark.long
+
+
+def repartition(cluster, partitions, url=None):
+    """Kill all nodes, and start them again with more partitions: from their directories, or from the backup."""
+    cluster.close()
+    numbers = range(len(cluster.nodes))
+    old = [cluster.data(each).rename(cluster.directory / f"before-{partitions}-{each}") for each in numbers]
+    command = ["cluster", "recover", *map(str, old), "--yes"] if url is None else ["restore", url]
+    target = ["--data-dir", str(cluster.data(0)), "--set", SMALL_SEGMENTS]
+    assert holdfast(*command, *target, "--partitions", str(partitions))["partitions"] == partitions
+    for node in cluster.nodes:
+        node.command = [*node.command, "--set", f"node.partitions={partitions}"]
+    cluster.start()
+
+
+@pytest.mark.slow(25)
+@pytest.mark.timeout(2 * SECONDS_MAX)
+@pytest.mark.parametrize(
+    ("source", "counts", "transfers_each"),
+    [
+        ("directories", [8], 60),
+        pytest.param("directories", [12, 24], 1_000, marks=LONG),
+        pytest.param("backup", [12, 24], 1_000, marks=LONG),
+    ],
+)
+def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts, transfers_each, tmp_path):
+    """The clients continue throughout, and repeat their open requests with the same idempotency keys."""
+    seed = int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
+    print(f"HOLDFAST_SEED={seed}")
+    settings = [SMALL_SEGMENTS, *([f"backup.url=file://{tmp_path}/backups"] if source == "backup" else [])]
+    with serving(APP, tmp_path, settings=settings) as (cluster, _):
+        address, may_be_lost = ("--address", cluster.grpc[0]), set()
+
+        def is_replicated():
+            status = poll("cluster", "status", *address)
+            return status and all(sum(each["voter"] for each in row["replicas"]) == 3 for row in status["partitions"])
+
+        with SyncLogClient(cluster.grpc) as log:
+            log.append(b"before")
+        with transfers(cluster, random.Random(seed)) as accepted:
+            for partitions in counts:
+                wait_for_more(accepted, transfers_each)
+                if source == "backup":
+                    flushed = set(accepted)
+                    url = holdfast("backup", "now", "--timeout", "2m", *address)["status"]["url"]
+                    repartition(cluster, partitions, url)
+                    may_be_lost |= set(accepted) - flushed
+                else:
+                    repartition(cluster, partitions)
+                if partitions != counts[-1]:
+                    eventually(lambda: poll("cluster", "resume", *address), "the cluster resumes")
+            wait_for_more(accepted, transfers_each)
+        assert set(accepted) - may_be_lost <= resume_and_audit(cluster) <= set(accepted)
+        assert len(holdfast("cluster", "status", *address)["partitions"]) == counts[-1]
+        with SyncLogClient(cluster.grpc) as log:
+            assert next(iter(log.tail(0))).value == b"before"
+        if len(counts) > 1:
+            eventually(is_replicated, "the other nodes have their replicas", SECONDS_MAX)
+            eventually(lambda: verify(cluster)[0] == 0, "the replicas are equal", SECONDS_MAX)
+
+
+@pytest.mark.slow(10)
+@pytest.mark.timeout(SECONDS_MAX)
+@pytest.mark.parametrize("commit", [FIRST, pytest.param(SECOND, marks=LONG), pytest.param(PREVIOUS, marks=LONG)])
+def test_the_directory_of_an_earlier_release_is_repartitioned(commit, tmp_path):
+    prefix = ["env", *(f"{name}={value}" for name, value in environment_of(commit, tmp_path).items())]
+    program = (sys.executable, "-P", "-c", "from holdfast_cluster.cli.main import main; main()")
+    with serving(APP, tmp_path, [Machine(prefix=prefix, program=program)], settings=[SMALL_SEGMENTS]) as (cluster, _):
+        client, [node] = Client(cluster.http, time.monotonic() + SECONDS_MAX), cluster.nodes
+
+        def balances(key_prefix):
+            requests = (client.request("POST", f"/safe/{n}/add", n, idempotency_key=key_prefix) for n in range(12))
+            return [response.json() for response in requests]
+
+        assert balances("first") == list(range(12))
+        held = [client.request("POST", f"/safe/{n}/hold/send", f"door-{n}").json()["invocationId"] for n in range(12)]
+        for number in range(12):
+            client.request("POST", f"/safe/{number}/add/send", 100)
+        node.stop()  # Its tables are written in the layout of its release.
+        cluster.start()
+        with transfers(cluster, random.Random(1)) as accepted:
+            wait_for_more(accepted, 30)
+            node.command = node.command[len(prefix) :]
+            repartition(cluster, 16)
+        for number in range(12):
+            assert client.request("POST", f"/door/door-{number}/open/send").status in (200, 202)
+        assert resume_and_audit(cluster) == set(accepted)
+        assert [client.request("GET", f"/restate/invocation/{id}/attach").json() for id in held] == list(range(12))
+        assert balances("first") == list(range(12))
+        assert balances("second") == [2 * number + 100 for number in range(12)]

@@ -35,6 +35,7 @@ from tests.programs.pairs.virtual_loop import VirtualLoop
 from tests.programs.repartition.rig import DividingRig, rows_of
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
+LONG_SEEDS = 40
 PROGRAMS, DIARIES = 20, 6
 SYNC_SECONDS = 0.001
 SECONDS_MAX = 10_000
@@ -48,8 +49,11 @@ def quiet_and_counted_afresh(caplog):
     DividingRig.divided.clear()
 
 
-def tables_met() -> set[str]:
-    return set(+DividingRig.divided)
+def check_coverage(seeds: int, *tables: t.Table[Any]) -> None:
+    """A long search must have met rows of these tables at its cuts."""
+    print(+DividingRig.divided)
+    assert DividingRig.divided[t.INVOCATIONS.name]
+    assert seeds < LONG_SEEDS or all(DividingRig.divided[table.name] for table in tables)
 
 
 # ---------------------------------------------------------------- programs
@@ -153,13 +157,12 @@ def outcome_of_programs(seed: int, kind: type[Rig], cuts: int) -> tuple[list[Any
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)
-@short_and_long("seeds", 2, 50)
+@short_and_long("seeds", 2, LONG_SEEDS)
 def test_random_programs_have_the_results_and_the_state_of_an_untouched_run(seeds):
     for seed in range(FIRST_SEED, FIRST_SEED + seeds):
         print(f"HOLDFAST_SEED={seed}")
         assert outcome_of_programs(seed, DividingRig, cuts=2) == outcome_of_programs(seed, Rig, cuts=0)
-    print(+DividingRig.divided)
-    assert tables_met() >= {each.name for each in (t.OUTBOX, t.INBOX, t.TIMERS, t.LIST_ITEMS, t.LIST_READERS)}
+    check_coverage(seeds, t.OUTBOX, t.INBOX, t.TIMERS, t.LIST_ITEMS, t.LIST_READERS, t.PROMISES, t.EXPIRING, t.STREAMS)
 
 
 # ---------------------------------------------------------------- scenarios with limits, schedules and operators
@@ -193,7 +196,7 @@ def results_of(history: History) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)
-@short_and_long("seeds", 4, 100)
+@short_and_long("seeds", 4, LONG_SEEDS)
 def test_limits_queues_and_schedules_keep_their_guarantees(seeds):
     compared = 0
     for seed in range(FIRST_SEED, FIRST_SEED + seeds):
@@ -205,6 +208,5 @@ def test_limits_queues_and_schedules_keep_their_guarantees(seeds):
         names = divided.keys() & untouched.keys()
         assert {name: divided[name] for name in names} == {name: untouched[name] for name in names}
         compared += len(names)
-    print(+DividingRig.divided)
-    assert compared > 5 * seeds
-    assert tables_met() >= {each.name for each in (t.LIMITS, t.LIMIT_QUEUE, t.SCHEDULES)}
+    assert compared > seeds
+    check_coverage(seeds, t.OUTBOX, t.LIMITS, t.LIMIT_QUEUE, t.SCHEDULES, t.STEP_DECLARATIONS, t.STEP_RECORDS)

@@ -3,7 +3,7 @@
 ::
 
     for each partition:  copy a survivor's tables ─▶ check every row ─▶ replay its log to the end
-    then:                repair and pause them ─▶ repartition, if asked ─▶ write a WAL that continues after them
+    then:                repair or repartition them, paused ─▶ write a WAL that continues after them
 
 A log is replayed beyond its commit index, because the lost nodes may have committed and acknowledged those entries. The
 survivors are only read. The coordination group is not recovered: the new node founds one, as it holds nothing that
@@ -34,9 +34,12 @@ from holdfast_log.node.succession import write_generation, write_predecessors, w
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
+from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
+from holdfast_partition_processor.model.history import start_new_history
 from holdfast_partition_processor.model.log_encoding import decode_batch
+from holdfast_partition_processor.model.pause import mark_paused
 from holdfast_partition_processor.tables.errors import StoreCorrupted, WrongStore
 from holdfast_partition_processor.tables.store import LmdbStore
 
@@ -63,7 +66,7 @@ class RecoveredGroup(msgspec.Struct, frozen=True):
 class Recovered(msgspec.Struct, frozen=True):
     groups: list[RecoveredGroup]
     repairs: Repairs | None
-    """None for a cluster that has only public logs."""
+    """None for a cluster that has only public logs, or was repartitioned."""
     warnings: list[str]
 
 
@@ -127,7 +130,9 @@ async def rebuild(
         for partition in range(survivors.partitions):
             progress(f"recovering partition {partition} of {survivors.partitions}")
             replicas = await _ranked_replicas(survivors, partition, directory)
-            store, group = await _recover_partition(replicas, partition, directory, warnings)
+            store, group = await _recover_partition(
+                replicas, partition, directory, warnings, reads_all=not repartitions
+            )
             stack.push_async_callback(store.close)
             if repartitions:  # Better replicas may have been unusable.
                 nodes = [*(each.identity.node for each in replicas), ""]
@@ -150,13 +155,14 @@ async def rebuild(
                 groups.append(_copy_public_log(survivors, log, wal))
             if not accept_lost:
                 _require_all(groups, warnings)
-            progress("repairing the partitions")
-            repairs = repair(stores, start_index, now_ms) if stores else None
-            for store in stores:
-                await store.flush(start_index)
-            start_index = await repartition(
-                directory, stores, partitions, index=start_index, now_ms=now_ms, progress=progress
-            )
+            repairs = None
+            if repartitions:
+                start_index = await _repartition(directory, stores, groups, partitions, start_index, now_ms, progress)
+            elif stores:
+                progress("repairing the partitions")
+                repairs = repair(stores, start_index, now_ms)
+                for store in stores:
+                    await store.flush(start_index)
             for partition in range(partitions):
                 wal.start_group(partition, start_index)
             wal.finish()
@@ -166,6 +172,30 @@ async def rebuild(
     if config.node.cluster == survivors.cluster:
         write_generation(FileDisk(), str(directory), max(now_ms, survivors.directories[0].generation + 1))
     return Recovered(groups, repairs, warnings)
+
+
+async def _repartition(
+    directory: Path, stores: list[LmdbStore], groups: list[RecoveredGroup], partitions: int, index: int, now_ms: int,
+    progress: Callable[[str], None],
+) -> int:  # fmt: skip
+    """Divide tables that need no repair, and return the index of their last entry. Raises RecoveryRefused."""
+    if ahead := ahead_of_cut([Replay(number, len(stores), store, iter(())) for number, store in enumerate(stores)]):
+        raise RecoveryRefused(
+            f"partition {min(ahead)} has progressed beyond what the others know, so the directories are not from one "
+            "stop of the cluster. Pass current ones, or recover without --partitions first, and repartition the result"
+        )
+    for store in stores:
+        start_new_history(store, len(stores), now_ms)
+        mark_paused(store, now_ms)
+        await store.flush(index)
+    try:
+        return await repartition(directory, stores, partitions, index=index, now_ms=now_ms, progress=progress)
+    except StoreCorrupted as error:
+        source = groups[int(Path(error.path).parent.name)]
+        raise RecoveryRefused(
+            f"the tables of {source.name} are damaged on {source.node}; leave its directory out, or restore a backup: "
+            f"{error}"
+        ) from error
 
 
 def retire(survivors: Survivors, successor: str) -> list[str]:
@@ -189,9 +219,12 @@ def _require_all(groups: list[RecoveredGroup], warnings: list[str]) -> None:
 
 
 async def _recover_partition(
-    replicas: list[Survivor], partition: int, directory: Path, warnings: list[str]
+    replicas: list[Survivor], partition: int, directory: Path, warnings: list[str], *, reads_all: bool
 ) -> tuple[LmdbStore, RecoveredGroup]:
-    """Return the tables after the last entry of the best usable replica, or empty tables if there is none."""
+    """Return the tables after the last entry of the best usable replica, or empty tables if there is none.
+
+    ``reads_all`` checks every row, since this copy becomes the only one. Repartitioning does that as it copies them.
+    """
     tables, name = directory / "partitions" / str(partition), group_name(partition)
     for survivor in replicas:
         async with AsyncExitStack() as on_failure:
@@ -201,7 +234,8 @@ async def _recover_partition(
                 _copy_tables(survivor.tables(partition), tables / "data.mdb")
                 store = LmdbStore.open(tables, partition=partition)
                 on_failure.push_async_callback(store.close)
-                await store.digest()  # Reads every row: this copy becomes the only one.
+                if reads_all:
+                    await store.digest()
                 await _replay(survivor, partition, store)
             except (StoreCorrupted, WrongStore) as error:
                 warnings.append(f"{name} in {survivor.path} is unusable: {error}")

@@ -17,6 +17,7 @@ class StoreCorrupted(StoreError):
     def __init__(self, path: str, what: str, table: str = "", key: bytes = b"") -> None:
         where = f"table {table}, key {key.hex()}: " if table else ""
         super().__init__(f"{path}: {where}{what}; it can't be trusted")
+        self.path = path
         self.table = table
         self.key = key
 

@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.ids import partition_key_of
 from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_partition_processor.tables.store import LmdbStore
-from tests.cluster.backup.built_archive import BuiltArchive
+from tests.cluster.backup.built_archive import BuiltArchive, open_tables
 from tests.cluster.recovery.test_recover import LOG, WHOLE, calls, files, recover, survivor
 from tests.partition_processor.leader.fakes import invoke
 
@@ -84,6 +84,30 @@ def test_directories_that_may_lack_acknowledged_work_are_refused(harm, group, no
     result = recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes")
     assert (result.exit_code, f"{group} needs a majority of its replicas (a, b, c)" in result.stderr) == (1, True)
     assert not list(tmp_path.glob("*/replaced-by"))
+
+
+def add_rows(node: Path, partition: int, *rows) -> Path:
+    """Give a node tables with these rows, after entry 1. Return their file."""
+
+    async def write() -> None:
+        async with open_tables(node / "partitions" / str(partition), partition) as store:
+            for row in rows:
+                store.put(*row)
+            await store.flush(1)
+
+    asyncio.run(write())
+    return node / "partitions" / str(partition) / "data.mdb"
+
+
+def test_directories_from_different_times_are_refused(nodes, tmp_path):
+    add_rows(nodes[1], 1, (t.DEDUP, b"", bytes(2), 7))
+    assert "not from one stop" in recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes").stderr
+
+
+def test_a_damaged_row_names_the_node_to_leave_out(nodes, tmp_path):
+    file = add_rows(nodes[1], 1, (t.RUN_COUNTS, b"", b"abc", b"a value"))
+    file.write_bytes(file.read_bytes().replace(b"a value", b"a vAlue"))
+    assert "partition 1 are damaged on b" in recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes").stderr
 
 
 def test_a_directory_from_before_a_restore_does_not_count(nodes, tmp_path):

@@ -1,6 +1,6 @@
 """Multiplies the partitions in the data directory that a restore or a recovery is filling.
 
-`machine.repartition` decides what happens to the rows; this module has the files. One parent is divided at a time, into
+`machine.repartition` describes the steps; this module has the directories. One parent is divided at a time, into
 ``partitions.new/``, and then deleted, so the disk needs space for all tables and one more partition. Memory is bounded
 by the changes that are not yet written back.
 """
@@ -9,22 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack, closing
+from itertools import accumulate
 from pathlib import Path
 
 from holdfast_cluster.config.config import PARTITIONS_MAX
 from holdfast_log.runtime.disk import FileDisk
-from holdfast_partition_processor.machine.repartition import deliver_messages, divide
+from holdfast_partition_processor.machine.repartition import deliver_messages, rewrite_rows
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import FIRST_FORMAT
 from holdfast_partition_processor.model.division import Family, MisplacedRow
 from holdfast_partition_processor.tables.errors import WrongStore
-from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.file_division import copy_rows
+from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
+from holdfast_partition_processor.tables.store_file import StoreFile
 
 PENDING_BYTES_MAX = 64 * 1024 * 1024
 """Changes that all open partitions together hold in memory before they are written back."""
 ROWS_PER_REPORT = 8_192
 """After this many rows the progress is reported, and the parent's pages that were read are unmapped."""
+_OPTIONS = StoreOptions()
 
 
 def count_problem(partitions: int, wanted: int) -> str:
@@ -65,8 +71,8 @@ async def repartition(
     old, new = directory / "partitions", directory / "partitions.new"
     new.mkdir()
     for number, parent in enumerate(parents):
-        await _divide(parent, Family(number, len(parents), partitions), new, index, progress)
         await parent.close()
+        await _divide(old / str(number), new, Family(number, len(parents), partitions), index, progress)
         shutil.rmtree(old / str(number))
     old.rmdir()
     new.rename(old)
@@ -88,11 +94,40 @@ async def _deliver(parents: Sequence[LmdbStore], first_index: int, now_ms: int, 
     return index
 
 
-async def _divide(
-    parent: LmdbStore, family: Family, directory: Path, index: int, progress: Callable[[str], None]
-) -> None:
+async def _divide(old: Path, new: Path, family: Family, index: int, progress: Callable[[str], None]) -> None:
+    """Write the children of the parent in ``old`` into directories below ``new``."""
     step = f"dividing partition {family.parent} of {family.partitions // family.factor}"
     progress(step)
+    file = StoreFile.open(old, family.parent, _OPTIONS.map_bytes_initial)
+    parent = LmdbStore(file, _OPTIONS, None)
+
+    async def report(rows: int) -> None:
+        progress(f"{step}: {rows:,} rows")
+        await asyncio.sleep(0)  # Lets Ctrl-C cancel the task.
+
+    try:
+        rows = 0
+        with ExitStack() as stack:
+            files = {number: stack.enter_context(closing(_new_file(new, number))) for number in family.children}
+            for rows in accumulate(copy_rows(file, parent, family, files)):
+                await report(rows)
+            for child in files.values():
+                child.sync()
+        await _rewrite(parent, family, new, index, lambda more: report(rows + more))
+    except MisplacedRow as error:
+        raise WrongStore(str(error)) from error
+    finally:
+        await parent.close()
+
+
+def _new_file(directory: Path, partition: int) -> StoreFile:
+    return StoreFile.open(directory / str(partition), partition, _OPTIONS.map_bytes_initial, sync=False)
+
+
+async def _rewrite(
+    parent: LmdbStore, family: Family, directory: Path, index: int, report: Callable[[int], Awaitable[None]]
+) -> None:
+    """Add the rows that are not copied, and give the children's files their format, index and time."""
     async with AsyncExitStack() as stack:
         writer = stack.enter_context(ThreadPoolExecutor(1, thread_name_prefix="repartition"))
         children: dict[int, LmdbStore] = {}
@@ -100,17 +135,13 @@ async def _divide(
             children[number] = child = LmdbStore.open(directory / str(number), partition=number, executor=writer)
             stack.push_async_callback(child.close)
             child.time_ms = parent.time_ms
-        pending_bytes_max = PENDING_BYTES_MAX // family.factor
-        try:
-            for rows, number in enumerate(divide(parent, family, children), 1):
-                if children[number].pending_bytes > pending_bytes_max:
-                    await children[number].flush(index)
-                    parent.unmap_pages()
-                if rows % ROWS_PER_REPORT == 0:
-                    progress(f"{step}: {rows:,} rows")
-                    parent.unmap_pages()
-                    await asyncio.sleep(0)  # Lets Ctrl-C cancel the task.
-        except MisplacedRow as error:
-            raise WrongStore(str(error)) from error
+            child.put(t.META, b"", t.FORMAT, parent.get(t.META, b"", t.FORMAT) or FIRST_FORMAT)
+        for rows, number in enumerate(rewrite_rows(parent, family, children), 1):
+            if children[number].pending_bytes > PENDING_BYTES_MAX // family.factor:
+                await children[number].flush(index)
+                parent.unmap_pages()
+            if rows % ROWS_PER_REPORT == 0:
+                parent.unmap_pages()
+                await report(rows)
         for child in children.values():
             await child.flush(index)

@@ -2,16 +2,16 @@
 
 ::
 
-    deliver every message between the parents ─▶ for each parent: copy each row to the child that owns it
+    deliver every message between the parents ─▶ for each parent: copy its rows ─▶ rewrite the few others
 
 With no message in flight, the children inherit no outbox and no numbers from each other. `model.division` says where
-each row goes. Both steps are generators, so that the caller can write the changes back while they run.
+each row goes, and `tables.file_division` copies them. The other two steps are here. They are generators, so that the
+caller can write the changes back while they run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -47,41 +47,13 @@ def deliver_messages(partitions: Sequence[t.Storage], index: int, now_ms: int) -
                     yield index
 
 
-def divide(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
-    """Write the parent's rows into its empty children. After each row, yield the number of the child that got it.
+def rewrite_rows(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
+    """Write the children's rows of the tables that are not copied. After each, yield the number of its child.
 
     Raises MisplacedRow.
     """
-    yield from _copy(parent, family, children, t.META)  # First, because the format decides how a file stores the rest.
-    yield from _copy_invocations(parent, family, children)
-    for table in t.ALL_TABLES:
-        if table.division is t.Division.REWRITTEN:
-            yield from _REWRITERS[table.name](parent, family, children)
-        elif not (table.is_chunked or table is t.INVOCATIONS or table is t.META):
-            yield from _copy(parent, family, children, table)
-
-
-def _copy(parent: t.TableReader, family: Family, children: Children, table: t.Table[Any]) -> Iterator[int]:
-    heirs_of = family.heirs(parent, table)
-    for group in parent.scan_groups(table, b""):
-        for sub, row in parent.scan(table, group):
-            for number in heirs_of(group, sub):
-                children[number].put(table, group, sub, row)
-                yield number
-
-
-def _copy_invocations(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
-    """Copy each invocation together with its chunked groups, which a file can only store beside its row."""
-    heirs_of = family.heirs(parent, t.INVOCATIONS)
-    for group, invocation in parent.scan(t.INVOCATIONS, b""):
-        [number] = heirs_of(b"", group)
-        child = children[number]
-        child.put_invocation(group, invocation)
-        yield number
-        for table in t.CHUNKED_TABLES:
-            for sub, row in parent.scan(table, group):
-                child.put(table, group, sub, row)
-                yield number
+    for rewrite in _REWRITERS.values():
+        yield from rewrite(parent, family, children)
 
 
 def _rewrite_list_items(parent: t.TableReader, family: Family, children: Children) -> Iterator[int]:
@@ -126,4 +98,3 @@ _REWRITERS: dict[str, Callable[[t.TableReader, Family, Children], Iterator[int]]
     t.JOB_PARTS.name: _rewrite_job_parts,
 }
 assert set(_REWRITERS) == {each.name for each in t.ALL_TABLES if each.division is t.Division.REWRITTEN}
-assert all(each.division is t.Division.GROUP_SORTABLE for each in t.CHUNKED_TABLES), "they follow their invocation"

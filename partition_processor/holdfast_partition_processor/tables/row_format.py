@@ -92,6 +92,14 @@ def value_has_names(key: bytes) -> bool:
     return hashed or len(key) - len(group_prefix(group)) > SUB_BYTES_MAX
 
 
+def names_of(key: bytes, body: bytes) -> tuple[bytes, bytes]:
+    """Return the group and the sub of the row that has this key and this checked value."""
+    if value_has_names(key):
+        return split_long(body)[:2]
+    escaped, _, sub = key.partition(_PLAIN)
+    return escaped.replace(b"\x00\xff", b"\x00"), sub
+
+
 def group_is_hashed(group: bytes) -> bool:
     """Return whether ``group``, once escaped, is too long for a key to hold in full."""
     return len(group) > GROUP_BYTES_MAX // 2 and len(group) + group.count(0) > GROUP_BYTES_MAX

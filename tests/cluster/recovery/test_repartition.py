@@ -23,13 +23,15 @@ from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.division import Family
-from holdfast_partition_processor.model.ids import partition_key_of
+from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
+from holdfast_partition_processor.tables import file_division
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from tests.cluster.backup.built_archive import BuiltArchive, open_tables
 from tests.cluster.recovery.test_recover import LOG, WHOLE, calls, files, recover, survivor
 from tests.partition_processor.leader.fakes import invoke
+from tests.programs.repartition.rig import rows_of
 
 QUARTER = 1 << 62
 
@@ -175,14 +177,14 @@ def test_a_backup_is_restored_into_more_partitions_only_on_request(tmp_path):
 
 
 def test_a_repartitioning_that_was_killed_can_be_run_again(tmp_path, monkeypatch):
-    archive, new, killed, divide = archive_with(tmp_path), tmp_path / "new", tmp_path / "killed", repartition.divide
+    archive, new, killed, copy = archive_with(tmp_path), tmp_path / "new", tmp_path / "killed", repartition.copy_rows
 
-    def copy_half_way(parent, family, children):
+    def copy_half_way(parent, tables, family, children):
         if family.parent == 1 and not killed.exists():
             shutil.copytree(new, killed)
-        return divide(parent, family, children)
+        return copy(parent, tables, family, children)
 
-    monkeypatch.setattr(repartition, "divide", copy_half_way)
+    monkeypatch.setattr(repartition, "copy_rows", copy_half_way)
     assert restore(archive, "--partitions", 8).exit_code == 0
     shutil.rmtree(new)
     killed.rename(new).joinpath(UNFINISHED_RESTORE).stat()
@@ -194,6 +196,24 @@ def test_a_repartitioning_that_was_killed_can_be_run_again(tmp_path, monkeypatch
 def test_a_row_in_the_wrong_partition_fails_the_command(tmp_path):
     result = restore(archive_with(tmp_path, (t.RUNNING, b"", bytes(24), b"")), "--partitions", 4)
     assert (result.exit_code, "'running' that belongs to partition 0" in result.stderr) == (1, True)
+
+
+def test_rows_with_long_or_odd_names_reach_their_owners_in_many_batches(tmp_path, monkeypatch):
+    keys = [f"{start}{number}" for start in ("", "\x00\x01", "é" * 60, "k" * 1_000) for number in range(12)]
+    owners = {key: partition_of(partition_key_of("diary", key), 6) for key in keys}
+    rows = {(key, name): bytes(50_000) for key in keys if owners[key] >= 3 for name in (b"\x00\x01", b"n" * 600)}
+    stored = [(t.STATE, t.object_group("diary", key), name, value) for (key, name), value in rows.items()]
+    archive = archive_with(tmp_path, *stored)
+    monkeypatch.setattr(file_division, "BATCH_BYTES_MAX", 120_000)
+    monkeypatch.setattr(repartition, "_OPTIONS", StoreOptions(map_bytes_initial=128 * 1024))  # The files must grow.
+    assert restore(archive, "--partitions", 6).exit_code == 0
+
+    async def state_of(number):
+        async with open_tables(tmp_path / "new" / "partitions" / str(number), number) as store:
+            return {(t.key_of_group("diary", group), name): value for group, name, value in rows_of(store, t.STATE)}
+
+    for number in range(6):
+        assert asyncio.run(state_of(number)) == {name: rows[name] for name in rows if owners[name[0]] == number}
 
 
 def test_large_rows_are_written_back_while_they_are_copied(tmp_path, monkeypatch):

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
 from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES
+from holdfast_cluster.backup.repartition import repartition
 from holdfast_log.node.founding import NewWal
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.wal.identity import NodeIdentity, lock_directory
-from holdfast_partition_processor.machine.repartition import deliver_messages, divide
+from holdfast_partition_processor.machine.repartition import deliver_messages
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.division import Family
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, MemoryStore, decode_tables, encode_tables
+from holdfast_partition_processor.tables.store import LmdbStore
 from tests.programs.pairs.rig import Rig
 
 PARTITIONS_MAX = 18
@@ -50,14 +55,15 @@ class DividingRig(Rig):
         parents = [each.storage for each in processors]
         self.divided[t.OUTBOX.name] += sum(len(rows_of(parent, t.OUTBOX)) for parent in parents)
         index = max(each.applied_index for each in processors) + 1
-        index = max(deliver_messages(parents, index, self._clock.now_ms()), default=index)
-        self._images = []
+        now_ms, factor = self._clock.now_ms(), partitions // len(parents)
+        with ThreadPoolExecutor(1) as pool, TemporaryDirectory() as directory:  # This thread's loop has virtual time.
+            in_files = through_files(Path(directory), parents, partitions, index, now_ms)
+            last_index, children = pool.submit(asyncio.run, in_files).result()
+        assert last_index == max(deliver_messages(parents, index, now_ms), default=index)
         for number, parent in enumerate(parents):
-            family = Family(number, len(parents), partitions)
-            children = {child: MemoryStorage() for child in family.children}
-            list(divide(parent, family, children))
-            self._check_rows(parent, list(children.values()))
-            self._images += [encode_tables(child, index) for child in children.values()]
+            self._check_rows(parent, children[number * factor : (number + 1) * factor])
+        index = last_index
+        self._images = [encode_tables(child, index) for child in children]
         self._scenario = replace(self._scenario, partitions=partitions)
         self._disk = disk = SimulatedDisk()
         disk.close(lock_directory(disk, DIRECTORY))
@@ -74,6 +80,27 @@ class DividingRig(Rig):
             if table not in SHARED:
                 after = sorted((row for child in children for row in rows_of(child, table)), key=lambda row: row[:2])
                 assert after == [row for row in before if not _is_idle_timer(parent, table, row[1])], table.name
+
+
+async def through_files(
+    directory: Path, parents: list[t.Storage], partitions: int, index: int, now_ms: int
+) -> tuple[int, list[MemoryStorage]]:
+    """Repartition a copy of the tables in real files, and return the last index and the new partitions' tables."""
+
+    def open_tables(number: int) -> LmdbStore:
+        return LmdbStore.open(directory / "partitions" / str(number), partition=number)
+
+    stores = [open_tables(number) for number in range(len(parents))]
+    for parent, store in zip(parents, stores, strict=True):
+        decode_tables(encode_tables(parent, index), store)
+        await store.flush(index)
+    index = await repartition(directory, stores, partitions, index=index, now_ms=now_ms, progress=lambda text: None)
+    children = [MemoryStorage() for _ in range(partitions)]
+    for number, child in enumerate(children):
+        store = open_tables(number)
+        assert decode_tables(encode_tables(store, store.durable_index), child) == index
+        await store.close()
+    return index, children
 
 
 def rows_of(storage: t.TableReader, table: t.Table[Any]) -> list[tuple[bytes, bytes, Any]]:

@@ -123,10 +123,10 @@ def _refused_processes(config: Config) -> Refusal | None:
     elif node.processes > node.partitions:
         enough = -(-node.processes // node.partitions) * node.partitions
         why = (
-            f"there are only {node.partitions} partitions, and each is served by one process. Use at most "
-            f"{node.partitions} processes, or more partitions: set node.partitions if the data directory is "
-            f"new. Otherwise stop all nodes and run `holdfast cluster recover DIRECTORY... --partitions {enough}`, or "
-            f"restore a backup with `holdfast restore URL --partitions {enough}`"
+            f"there are only {node.partitions} partitions (node.partitions), and each is served by one process. Use at "
+            f"most {node.partitions} processes, or raise node.partitions. If the data directory has fewer, first stop "
+            f"all nodes and run `holdfast cluster recover DIRECTORY... --partitions {enough}`, or restore a backup "
+            f"with `holdfast restore URL --partitions {enough}`"
         )
     elif len(node.name) > SERVER_NAME_LENGTH_MAX:
         why = f"several processes need a node.name of at most {SERVER_NAME_LENGTH_MAX} characters"

@@ -92,6 +92,7 @@ def test_a_port_that_another_server_shares_is_refused(supervise, caplog):
     ("settings", "reason"),
     [
         ({"node.processes": 8}, "only 4 partitions"),
+        ({"node.processes": 6}, "holdfast restore URL --partitions 8"),
         ({"node.processes": 0}, "from 1 to 64"),
         ({"node.role": "log"}, "role log"),
         ({"node.name": "n" * 61}, "at most 60"),

@@ -38,6 +38,7 @@ class Hello(_message.Message):
     REPLACES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """1; the connection is refused unless both versions are equal"""
     cluster: _builtins.str
@@ -58,6 +59,8 @@ class Hello(_message.Message):
     """when the sender's cluster was last restored from a backup, in ms; 0 if it never was"""
     fragments: _builtins.bool
     """the sender can receive Fragments"""
+    partitions: _builtins.int
+    """the sender's number of partitions; 0 from earlier releases"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -77,10 +80,11 @@ class Hello(_message.Message):
         replaces: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int = ...,
         fragments: _builtins.bool = ...,
+        partitions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "partitions", b"partitions", "protocol", b"protocol", "replaces", b"replaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

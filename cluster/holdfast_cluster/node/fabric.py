@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cluster.config.config import Config
+from holdfast_cluster.config.config import Config, NodeConfig
 from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.coordination.changes import Announce, Found
 from holdfast_cluster.coordination.coordination import Coordination
@@ -24,6 +24,7 @@ from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.routing.links import Links
 from holdfast_cluster.routing.remote_node import RemoteNodes
 from holdfast_cluster.routing.router import Router
+from holdfast_log.network.hello import Hello
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_log.network.transport_tcp import TcpTransport
@@ -98,6 +99,7 @@ async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     generation = read_generation(FileDisk(), config.node.data_dir)
     transport = await _listen(config, tls)
     transport.set_generation(generation)
+    transport.set_partitions(config.node.partitions)
     transport.address = config.cluster.address or founders.get(name, transport.address)
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
@@ -154,17 +156,23 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, ha
         raise
     if fabric is not None:
         fabric.transport.on_replaced = partial(_stop_replaced_node, log, config.node.data_dir)
-        fabric.transport.on_later_generation = partial(_join_generation, log, fabric.transport, config.node.data_dir)
+        fabric.transport.on_later_generation = partial(_join_generation, log, fabric.transport, config.node)
     return log
 
 
-def _join_generation(log: LogNode, transport: NetworkTransport, directory: str, generation: int) -> None:
+def _join_generation(log: LogNode, transport: NetworkTransport, node: NodeConfig, theirs: Hello) -> None:
     """Join a restored cluster if this node has no entries, and otherwise stop.
 
     A node that has a leader continues unconnected, so that the rehearsal of a restore can't stop a running cluster.
+    A node that has missed a repartitioning stops before it connects, or several of them could outvote the right number.
     """
+    directory, generation = node.data_dir, theirs.generation
     replicas = [log.group(number) for number in log.hosted]
-    if not any(replica.last_index for replica in replicas):
+    is_empty = not any(replica.last_index for replica in replicas)
+    if is_empty and theirs.partitions not in (0, node.partitions):
+        what = f"the cluster has {theirs.partitions} partitions, this node is configured for {node.partitions}"
+        log.fail(WrongCluster(f"{what}: set node.partitions to {theirs.partitions}, and empty {directory} again"))
+    elif is_empty:
         try:
             write_generation(FileDisk(), directory, generation)
         except OSError as error:

@@ -169,7 +169,7 @@ async def rebuild(
     (directory / RESTORED).touch(mode=0o600)
     predecessors = [name for name in survivors.replaced_clusters if name != config.node.cluster]
     write_predecessors(FileDisk(), str(directory), predecessors)
-    if config.node.cluster == survivors.cluster:
+    if repartitions:
         write_generation(FileDisk(), str(directory), max(now_ms, survivors.directories[0].generation + 1))
     return Recovered(groups, repairs, warnings)
 

@@ -42,6 +42,8 @@ class Hello(msgspec.Struct, frozen=True):
     """When the sender's cluster was last restored from a backup, in ms; 0 if it never was. See `succession`."""
     fragments: bool = False
     """Whether the sender can receive large payloads in `fragments`; earlier releases can't."""
+    partitions: int = 0
+    """The sender's number of partitions, which a later generation may have changed; 0 from earlier releases."""
 
 
 class HelloRefused(LogError):

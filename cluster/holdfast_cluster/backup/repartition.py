@@ -66,8 +66,8 @@ async def repartition(
     """
     if partitions == len(parents):
         return index
-    now_ms = max(now_ms, *(parent.time_ms for parent in parents))
-    index = await _deliver(parents, index, now_ms, progress)
+    # The messages arrive at the time of the cut. Files of early releases don't record it.
+    index = await _deliver(parents, index, max(parent.time_ms for parent in parents) or now_ms, progress)
     old, new = directory / "partitions", directory / "partitions.new"
     new.mkdir()
     for number, parent in enumerate(parents):

@@ -26,6 +26,7 @@ from holdfast_partition_processor.model.command import (
     Message,
     ResponseSink,
 )
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_partition_processor.model.tables import Storage
@@ -77,7 +78,7 @@ class ApplyContext:
         if target == self.partition:
             self.queue.append(message)
             return
-        sequence = self.next_number(b"outbox")
+        sequence = self.next_number(OUTBOX_COUNTER)
         self.storage.put(t.OUTBOX, target.to_bytes(2, "big"), sequence.to_bytes(8, "big"), message)
         self.actions.append(Ship(target, sequence, message))
 

@@ -27,7 +27,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import removed_key, shipped_key
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER, removed_key, shipped_key
 
 _PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.MoveInvocation, c.RestartInvocation)
 
@@ -154,7 +154,7 @@ def _deletes_unreceived(source: Replay, target: Replay, command: c.OutboxShipped
 
 def _sent(source: Replay) -> int:
     """Return the number of the last message that ``source`` has put into its outbox."""
-    return source.storage.get(t.META, b"", b"outbox") or 0
+    return source.storage.get(t.META, b"", OUTBOX_COUNTER) or 0
 
 
 def _received(target: Replay, source: int) -> int:

@@ -27,12 +27,10 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, 
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import BACKUP_FORMAT, shipped_key, start_new_history
+from holdfast_partition_processor.model.history import BACKUP_FORMAT, OUTBOX_COUNTER, shipped_key, start_new_history
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.pause import mark_paused
-
-_OUTBOX_COUNTER = b"outbox"
 
 
 class LostMessages(msgspec.Struct, frozen=True):
@@ -76,7 +74,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     uncounted = [
         number
         for number, storage in enumerate(partitions)
-        if storage.get(t.META, b"", _OUTBOX_COUNTER) and (storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT
+        if storage.get(t.META, b"", OUTBOX_COUNTER) and (storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT
     ]
     catalog = read_catalog_rows(partitions[CATALOG_PARTITION]).deployments
     deployments = {each.id for each in catalog}
@@ -121,10 +119,10 @@ def _lost_messages(partitions: Sequence[t.Storage]) -> Iterator[LostMessages]:
 
 def _raise_outbox_counters(partitions: Sequence[t.Storage]) -> Iterator[ForgottenMessages]:
     for source, sender in enumerate(partitions):
-        sent = sender.get(t.META, b"", _OUTBOX_COUNTER) or 0
+        sent = sender.get(t.META, b"", OUTBOX_COUNTER) or 0
         received = max(_received(receiver, source) for receiver in partitions)
         if received > sent:
-            sender.put(t.META, b"", _OUTBOX_COUNTER, received)
+            sender.put(t.META, b"", OUTBOX_COUNTER, received)
             yield ForgottenMessages(source, received - sent)
 
 

@@ -22,8 +22,11 @@ from holdfast_log.types import WrongDirectory
 from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
+from holdfast_partition_processor.model.job import JobItem, JobPart, JobProgress, PartStage
 from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
 from holdfast_partition_processor.tables import file_division
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -196,6 +199,62 @@ def test_a_repartitioning_that_was_killed_can_be_run_again(tmp_path, monkeypatch
 def test_a_row_in_the_wrong_partition_fails_the_command(tmp_path):
     result = restore(archive_with(tmp_path, (t.RUNNING, b"", bytes(24), b"")), "--partitions", 4)
     assert (result.exit_code, "'running' that belongs to partition 0" in result.stderr) == (1, True)
+
+
+def restored_rows(directory: Path, table: t.Table) -> list[list]:
+    """Return the subs and rows of a table in each of four restored partitions."""
+
+    async def read(number):
+        async with open_tables(directory / "new" / "partitions" / str(number), number) as store:
+            return [(sub, row) for _, sub, row in rows_of(store, table)]
+
+    return [asyncio.run(read(number)) for number in range(4)]
+
+
+def test_rows_follow_their_invocation_or_reach_all_children(tmp_path):
+    id, producer = invoke(2, key=3 * QUARTER).id, b"p" * 16
+    sortable = t.sortable_id(id)
+    followers = [
+        (t.ATTRIBUTES, t.attribute_group("customer", "ada"), sortable, b""),
+        (t.LOGS, sortable, bytes(4), t.LoggedLines(b"line", 1)),
+        (t.LARGE_READS, sortable, bytes(4), 3),
+        (t.RETAINED_PERMITS, b"", id + bytes(4), (("bank",),)),
+    ]
+    shared = [
+        (t.RUN_COUNTS, b"", b"abc", bytes(4)),
+        (t.DEDUP, b"", producer, 21),
+        (t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(1, ((9, 20),))),
+    ]
+    assert restore(archive_with(tmp_path, *followers, *shared), "--partitions", 4).exit_code == 0
+    for table, _, sub, row in followers:
+        assert restored_rows(tmp_path, table) == [[], [], [], [(sub, row)]], table.name
+    for table, _, sub, row in shared:
+        assert restored_rows(tmp_path, table) == [[], [], [(sub, row)], [(sub, row)]], table.name
+
+
+def test_messages_are_delivered_once_and_their_numbers_start_again(tmp_path):
+    """Partition 0 has applied the first message, and has purged its invocation since."""
+    archive, to_0 = BuiltArchive(tmp_path / "archive"), bytes(2)
+    outbox = [(t.OUTBOX, to_0, number.to_bytes(8, "big"), invoke(number, key=QUARTER)) for number in (1, 2)]
+    archive.add_snapshot(0, 0, asyncio.run(archive.tables(0, 0, (t.DEDUP, b"", (1).to_bytes(2, "big"), 1))))
+    archive.add_snapshot(1, 0, asyncio.run(archive.tables(1, 0, (t.META, b"", OUTBOX_COUNTER, 2), *outbox)))
+    assert restore(archive, "--partitions", 4).exit_code == 0
+    assert [calls(tmp_path / "new", number) for number in range(4)] == [[], [2], [], []]
+    assert restored_rows(tmp_path, t.DEDUP) == restored_rows(tmp_path, t.OUTBOX) == [[]] * 4
+    assert not any(OUTBOX_COUNTER in dict(rows) for rows in restored_rows(tmp_path, t.META))
+
+
+def test_a_jobs_counts_are_divided_with_its_items(tmp_path):
+    ids = [invoke(number, key=quarter * QUARTER).id for number, quarter in enumerate((2, 2, 3, 3))]
+    items = [JobItem(), *(JobItem(each.value) for each in (Outcome.DONE, Outcome.NOT_FOUND, Outcome.CONFLICT))]
+    rows = [(t.JOB_ITEMS, b"job", t.sortable_id(id), item) for id, item in zip(ids, items, strict=True)]
+    failures = ((ids[3], items[3]),)
+    part = JobPart(PartStage.RUNNING, JobProgress(4, done=1, skipped=1, failed=1, failures=failures))
+    assert restore(archive_with(tmp_path, (t.JOB_PARTS, b"", b"job", part), *rows), "--partitions", 4).exit_code == 0
+    assert restored_rows(tmp_path, t.JOB_PARTS)[2:] == [
+        [(b"job", JobPart(PartStage.RUNNING, JobProgress(2, done=1)))],
+        [(b"job", JobPart(PartStage.RUNNING, JobProgress(2, skipped=1, failed=1, failures=failures)))],
+    ]
 
 
 def test_rows_with_long_or_odd_names_reach_their_owners_in_many_batches(tmp_path, monkeypatch):

@@ -1,0 +1,100 @@
+"""Runs the same scripted agents in each framework with and without the adapter, and across changes of the code."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from base64 import b64decode
+
+import pytest
+
+from holdfast._handler.journal import journal as sdk_journal
+from holdfast.agents import _shared
+from holdfast.replaying import replay
+from holdfast.testing import Engine
+from holdfast_proto import admin_pb2
+from tests.agents.differential.programs import EVERYTHING, draw
+from tests.agents.differential.runs import (
+    FRAMEWORKS,
+    agent_of,
+    recording_of,
+    run_durably,
+    run_plainly,
+    service_of,
+    serving,
+)
+from tests.agents.offline import OFFLINE
+from tests.repository.sources import ROOT
+from tests.system.releases import PREVIOUS, code_of
+
+pytestmark = pytest.mark.slow
+each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+SEEDS = [None, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(40))]
+
+
+@each_framework
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_the_effects_and_the_requests_are_those_of_the_agent_without_the_adapter(framework, seed, monkeypatch):
+    program = EVERYTHING if seed is None else draw(seed)
+    expected = await run_plainly(framework, program)
+    monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 0)  # The tools overlap as much as possible.
+    assert (await run_durably(framework, program, replay="never" if seed is None else "always"))[0] == expected
+    monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 600)  # A thread has its head start however slow the machine is.
+    crashing, _ = await run_durably(framework, program, crash_rate=1.0)  # Each step is lost once, after its effect.
+    assert crashing.without_repetitions() == expected
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS[:2])  # A graph asks within its step, which a replay does not run.
+@pytest.mark.parametrize(("amounts", "cents_min"), [((500, 5), 1_000), ((200, 500), 300), ((5, 50), 10)])
+async def test_a_replay_notices_that_other_calls_need_an_approval(framework, amounts, cents_min):
+    program = {"go": [[("pay", {"cents": cents, "key": 1}) for cents in amounts]]}
+    async with serving(program) as (world, client, _):
+        before, after = (
+            service_of(agent_of(framework, world, client, True, **options))
+            for options in ({}, {"cents_min": cents_min})
+        )
+        async with Engine([before], replay="never") as engine:
+            handle = await engine.send_by_name("agent", "ask")
+            await engine.settle()
+            recording = recording_of(engine, handle.id)
+        ends = [(await asyncio.to_thread(replay, [each], recording)).end for each in (before, after)]
+    assert ends == ["waits", "differs"]
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS[:2])
+async def test_an_approval_is_not_given_to_another_call(framework):
+    program = {"go": [[("pay", {"cents": cents, "key": 1}) for cents in (200, 500)]]}
+    async with serving(program) as (world, client, _):
+        service = service_of(agent_of(framework, world, client, True))
+        async with Engine([service], replay="never") as engine:
+            handle = await engine.send_by_name("agent", "ask")
+            await engine.settle()
+            recording = recording_of(engine, handle.id)
+        for entry in recording.journal:  # As if new code asked for other amounts.
+            entry.raw = entry.raw.replace(b"200,", b"900,")
+        replayed = await asyncio.to_thread(replay, [service], recording)
+    assert (replayed.end, "request approval" in replayed.message) == ("differs", True)
+
+
+@pytest.mark.slow(20)
+async def test_the_journals_of_the_previous_release_replay(tmp_path):
+    options = {"langgraph": {"delegates_in_step": True}}
+    environment = os.environ | OFFLINE | {"PYTHONPATH": os.pathsep.join(code_of(PREVIOUS, tmp_path))}
+    command = [sys.executable, "-m", "tests.agents.differential.runs", json.dumps([EVERYTHING, options])]
+    done = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, env=environment, capture_output=True, timeout=900)
+    assert done.returncode == 0, done.stderr.decode()
+    async with serving(EVERYTHING) as (world, client, _):
+        for framework, content in json.loads(done.stdout).items():
+            recording = admin_pb2.InvocationDetail.FromString(b64decode(content))
+            assert "request approval" not in [entry.name for entry in recording.journal]
+            service = service_of(agent_of(framework, world, client, True, **options.get(framework, {})))
+            replayed = await asyncio.to_thread(replay, [service], recording)
+            assert replayed.end == "ended", replayed.message
+
+
+async def test_an_edit_is_applied_to_a_request_of_an_invocation_that_the_previous_release_began(monkeypatch):
+    monkeypatch.setattr(sdk_journal, "RULES_FIELD", b"")
+    observed, recording = await run_durably("pydantic_ai", {"go": [[("pay", {"cents": 302, "key": 1})]]})
+    assert [effect for effect in observed.effects.elements() if "pay" in effect] == ["pay 1 1"]
+    assert "request approval" not in [entry.name for entry in recording.journal]

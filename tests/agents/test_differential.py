@@ -94,7 +94,8 @@ async def test_the_journals_of_the_previous_release_replay(tmp_path):
 
 
 async def test_an_edit_is_applied_to_a_request_of_an_invocation_that_the_previous_release_began(monkeypatch):
-    monkeypatch.setattr(sdk_journal, "RULES_FIELD", b"")
-    observed, recording = await run_durably("pydantic_ai", {"go": [[("pay", {"cents": 302, "key": 1})]]})
+    monkeypatch.setattr(sdk_journal, "RULES_FIELD", b"")  # From its second attempt on, it looks like such a one.
+    program = {"go": [[("pay", {"cents": 302, "key": 1})]]}
+    observed, recording = await run_durably("pydantic_ai", program, replay="always")
     assert [effect for effect in observed.effects.elements() if "pay" in effect] == ["pay 1 1"]
     assert "request approval" not in [entry.name for entry in recording.journal]

@@ -350,6 +350,15 @@ async def test_the_task_id_is_the_same_in_each_execution():
     agent = durable(chain(pay, ("again", pay)))
     await complete(lambda: agent.ainvoke({"log": []}), crash_rate=1.0)
     assert sorted(Counter(seen).values()) == [2, 2]
+    builder = StateGraph(Log).add_node(pay).add_node("inner", chain(pay))
+    builder.add_conditional_edges(START, lambda state: [Send(name, state) for name in ("pay", "inner") * 2])
+    parallel = durable(builder.compile())
+
+    async def twice():
+        return [await parallel.ainvoke({"log": []}) for _ in range(2)]
+
+    await complete(twice)
+    assert len(set(seen)) == 2 + 8
 
 
 @pytest.mark.parametrize("subgraphs", [False, True])

@@ -9,6 +9,7 @@ result or the approval of another.
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -78,10 +79,11 @@ class AgentSteps:
 
         The provider's errors are classified. ``prompt_characters`` is needed only if ``counts_tokens`` is set.
         """
-        message_id = f"{self.ctx.random.getrandbits(48):012x}" if self.streams else None
+        if self.streams and began_on_earlier_sdk():
+            self.ctx.random.getrandbits(48)  # That SDK drew the message's id here, and later values depend on it.
 
         async def run() -> bytes:
-            state = _ModelCall(message_id)
+            state = _ModelCall(secrets.token_hex(6) if self.streams else None)
             _MODEL_CALL.set(state)
             ENCLOSING_STEP.set(EnclosingStep(name))
             try:

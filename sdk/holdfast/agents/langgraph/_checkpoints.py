@@ -39,7 +39,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
 
     def __init__(self, content: bytes) -> None:
         """Create it in the step. ``content`` is the `dump` of the execution that ended with an interrupt, if any."""
-        super().__init__()
+        # The base class's constructor only inspects the serializer, which is slow, and which this class does not use.
         self._loop = asyncio.get_running_loop()
         self._step_context = copy_context()  # LangGraph stores some writes from threads that lack it.
         self._is_too_large = False

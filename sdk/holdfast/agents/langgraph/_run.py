@@ -7,11 +7,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
+from uuid import UUID, uuid5
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
@@ -21,6 +23,7 @@ from langgraph.store.base import BaseStore
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions, is_handler_code
 from holdfast.agents._shared import Shared
@@ -49,6 +52,8 @@ class GraphRun:
         self._records_custom = records_custom
         self._context: Shared | None = None
         self.failures = FailureLatch()
+        self._id = None if began_on_earlier_sdk() else steps.ctx.uuid()
+        self._places: Counter[str] = Counter()  # how many steps have had each place
 
     async def node(
         self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, is_router: bool
@@ -118,11 +123,21 @@ class GraphRun:
             config=config,
             policy=policy,
             answers=Answers(self.steps, name, identity),
-            task_id=str(self.steps.ctx.uuid()),
+            task_id=self._task_id(name, identity, config),
             raises=tuple(each.kind if isinstance(each, ExceptionType) else each for each in self._raises),
             observer=observer,
             records_custom=self._records_custom,
         )
+
+    def _task_id(self, name: str, identity: str, config: RunnableConfig) -> str:
+        """Derive the id from the step's place in the graph, because a random value would add an entry to the journal
+        for each task. In a subgraph, the place does not tell parallel runs apart."""
+        metadata = config.get("metadata", {})
+        if self._id is None or "|" in config.get("configurable", {})["checkpoint_ns"]:
+            return str(self.steps.ctx.uuid())
+        place = ascii([metadata["langgraph_step"], metadata["langgraph_path"], name, identity])
+        self._places[place] += 1
+        return str(UUID(bytes=uuid5(self._id, f"{place} {self._places[place]}").bytes, version=4))
 
     async def _complete(self, work: Work, value: Any, start_step: Callable[[], Awaitable[bytes]]) -> Any:
         """Execute the work until it has no further interrupt, and return its result.

@@ -11,6 +11,7 @@ from typing import Any, cast
 from agents import AgentsException, Model, ModelProvider, ModelResponse, ModelSettings, Usage
 from agents.items import TResponseStreamEvent
 from openai.types import responses
+from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError, UsageError
@@ -24,6 +25,11 @@ TRANSIENT_CODES = (None, "server_error", "rate_limit_exceeded", "vector_store_ti
 """The codes of errors in a response's stream after which the request is repeated."""
 
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+_COMMON_ITEMS: dict[str, type[BaseModel]] = {
+    "message": responses.ResponseOutputMessage,
+    "function_call": responses.ResponseFunctionToolCall,
+    "reasoning": responses.ResponseReasoningItem,
+}
 _USAGE_FIELDS = ("input_tokens", "input_tokens_details", "output_tokens", "output_tokens_details", "total_tokens")
 
 
@@ -58,10 +64,10 @@ class StepModel(ModelProxy):
 
     async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
         recorded = await self._step(args, kwargs)
-        response = _response(recorded)
-        counts = {name: getattr(response.usage, name) for name in _USAGE_FIELDS} if response.usage else {}
+        output, used = _output_and_usage(recorded)
+        counts = {name: getattr(used, name) for name in _USAGE_FIELDS} if used else {}
         usage = Usage(requests=1, **{name: count for name, count in counts.items() if count is not None})
-        return ModelResponse(response.output, usage, recorded["id"], recorded["request_id"], recorded["raw_usage"])
+        return ModelResponse(output, usage, recorded["id"], recorded["request_id"], recorded["raw_usage"])
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[TResponseStreamEvent]:
         for event in _events(_response(await self._step(args, kwargs))):
@@ -140,6 +146,16 @@ def _response(recorded: dict[str, Any]) -> responses.Response:
     return responses.Response.model_construct(
         id=recorded["id"] or "__fake_id__", object="response", status="completed", **fields
     )
+
+
+def _output_and_usage(recorded: dict[str, Any]) -> tuple[list[Any], Any]:
+    """Return those parts of `_response`. Validating the common items is ten times as fast as constructing them."""
+    try:
+        output = [_COMMON_ITEMS[item["type"]].model_validate(item, strict=True) for item in recorded["output"]]
+        return output, recorded["usage"] and responses.ResponseUsage.model_validate(recorded["usage"], strict=True)
+    except (KeyError, ValidationError):
+        response = _response(recorded)
+        return response.output, response.usage
 
 
 def _events(response: responses.Response) -> Iterator[TResponseStreamEvent]:

@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+from unittest.mock import patch
 
 from holdfast_cluster.backup.archive import Archive, open_store
 from holdfast_cluster.backup.object_store import BackupError
@@ -31,6 +32,7 @@ from holdfast_cluster.backup.record import Record, newest_record
 from holdfast_cluster.backup.restore import NotRestorable, restore
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.types import Entry, EntryKind
+from holdfast_partition_processor.leader import outbox
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -54,8 +56,10 @@ class Outcome(NamedTuple):
 def run(seed: int) -> Outcome:
     """Run the simulation of a seed. Raises Violation."""
     logging.disable()  # The product would only report the injected faults.
+    # Each report of an outbox is a dependency between two logs, so half of the seeds make many.
+    pause_seconds = 0.0 if seed % 2 else outbox.REPORT_PAUSE_SECONDS
     try:
-        with TemporaryDirectory() as directory:
+        with TemporaryDirectory() as directory, patch.object(outbox, "REPORT_PAUSE_SECONDS", pause_seconds):
             return BackupWorld(seed, Path(directory)).check()
     finally:
         logging.disable(logging.NOTSET)

@@ -1,12 +1,17 @@
 """The id that `schedules run-now` prints can be used at once."""
 
 import asyncio
+from itertools import product
+
+import pytest
 
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node
-from holdfast_partition_processor.model.command import Ingest
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import Ingest, Kill
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
@@ -19,10 +24,15 @@ reports = Service("reports")
 async def daily(ctx: Context) -> None: ...
 
 
-async def test_a_manual_run_exists_when_its_id_is_returned(tmp_path, monkeypatch):
+@pytest.mark.parametrize("undeleted", [0, 1_000])
+async def test_a_manual_run_exists_when_its_id_is_returned(tmp_path, monkeypatch, undeleted):
+    """``undeleted`` messages to each partition have been delivered, and are still in the outboxes."""
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     try:
         for processor in node.processors.values():
+            processor.storage.put(t.META, b"", OUTBOX_COUNTER, undeleted)
+            for target, sequence in product(node.processors.keys() - {processor.partition}, range(1, undeleted + 1)):
+                processor.storage.put(t.OUTBOX, target.to_bytes(2, "big"), sequence.to_bytes(8, "big"), Kill(bytes(24)))
             submit = processor.submit
 
             def slow_delivery(command, *receipt, submit=submit):

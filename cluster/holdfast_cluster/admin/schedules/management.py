@@ -22,7 +22,7 @@ from holdfast_partition_processor.catalog.schedule_options import (
     replace_schedule,
     schedule_message,
 )
-from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, REPORT_SECONDS
+from holdfast_partition_processor.leader.outbox import REPORT_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_planner import call_of
 from holdfast_partition_processor.model import tables as t
@@ -30,13 +30,13 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Command,
     DropSchedule,
-    Invoke,
     PauseSchedule,
     PutSchedule,
     ResolvedCall,
     RunSchedule,
     ScheduleSpec,
 )
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, recurrence_of
 from holdfast_partition_processor.model.tables import TableReader
@@ -148,10 +148,10 @@ class ScheduleAdmin:
         The run is durable either way, so the wait ends without an error when that partition is unavailable."""
         storage = self._partition(name).storage
         target = partition_of_id(invocation_id, self._count).to_bytes(2, "big")
+        last_sent = storage.get(t.META, b"", OUTBOX_COUNTER) or 0  # The run's message has this number or a lower one.
         deadline = asyncio.get_running_loop().time() + DELIVERY_SECONDS_MAX
         while asyncio.get_running_loop().time() < deadline and any(  # noqa: ASYNC110 - the outbox has no event for this
-            type(message) is Invoke and message.id == invocation_id
-            for _, message in storage.scan(t.OUTBOX, target, limit=IN_FLIGHT_MAX)
+            int.from_bytes(oldest, "big") <= last_sent for oldest, _ in storage.scan(t.OUTBOX, target, limit=1)
         ):
             await asyncio.sleep(REPORT_SECONDS)
 

@@ -109,7 +109,7 @@ async def test_a_file_that_was_closed_before_it_shrank_does_so_after_it_is_opene
 
 
 @pytest.mark.parametrize("after_the_copy", [False, True])
-async def test_write_backs_continue_during_a_slow_copy_which_then_catches_up(partition, monkeypatch, after_the_copy):
+async def test_a_slow_copy_catches_up_with_write_backs(partition, monkeypatch, caplog, after_the_copy):
     world = World(3)
     for _ in range(150):
         world.step()
@@ -126,9 +126,12 @@ async def test_write_backs_continue_during_a_slow_copy_which_then_catches_up(par
             await partition.write()
     partition.index = log[-1][0]
     await partition.write(size=2_000_000)  # The copy's map must grow for this.
-    monkeypatch.setattr(StoreFile, "copy", lambda *_: pytest.fail("the first copy was not used"))
+    monkeypatch.setattr(StoreFile, "copy", None)  # The first copy must be used.
+    if not after_the_copy:
+        monkeypatch.setattr(StoreFile, "write_alone", None)  # The copy has these write-backs, and must not repeat them.
     copying.open()
-    await until(partition.has_shrunk)
+    await until(lambda: partition.has_shrunk() or "compacting them failed" in caplog.text)
+    assert partition.has_shrunk(), caplog.text
     await partition.check_and_close()
 
 

@@ -13,6 +13,9 @@ idempotency key are hashes; with the creation time in front, their chunks are ap
 a page of their own each. The invocation's row holds that time, so INVOCATIONS is the index by id, and a group exists
 only while its invocation does.
 
+A short journal that several write-backs have written is written again, in one chunk, when its invocation completes.
+Its entries often resemble each other, and compression removes repetitions only within a chunk.
+
 The chunks of a group hold disjoint ranges of subs, so a look-up reads one chunk. Where a chunk ends depends on the
 timing of a replica's write-backs; the rows that are read, and the hash that compares replicas, do not.
 """
@@ -25,7 +28,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Division, Frame, Table
 from holdfast_partition_processor.tables.compression import MAGIC, PLAIN_BYTES_MAX, Compressor, InvalidCompression
 from holdfast_partition_processor.tables.large_values import LARGE_FRAME_BYTES, CutFrame, LargeValues
@@ -73,6 +76,7 @@ class Owners:
         self._writer = writer
         self._invocations = invocations
         self._stored: dict[bytes, bytes | None] = {}
+        self._rows = changed
         self._changed = {
             id: (_time_ordered_key(id, row), is_unwritten(row, since))
             for id, row in changed.items()
@@ -94,6 +98,11 @@ class Owners:
         dated = self.stored(id)
         assert dated is not None, "a group exists only while its invocation does"
         return dated, False
+
+    def ends_short_journal(self, id: bytes) -> bool:
+        """Return whether this write-back stores the invocation as completed, with a journal that fits one chunk."""
+        row = self._rows.get(id)
+        return type(row) is Invocation and row.status is Status.COMPLETED and row.journal_bytes <= CHUNK_BYTES_MAX
 
 
 class ChunkedTable:
@@ -201,16 +210,33 @@ class ChunkedTable:
         for group, rows in groups.items():
             if rows:
                 dated, is_new = owners.current(group)
-                if is_new or group in dropped or not self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
+                if is_new or group in dropped:
                     added.append((dated, rows))
-                else:
+                elif compress and owners.ends_short_journal(group) and self._has_several_chunks(writer, dated):
+                    added.append((dated, self._extracted(writer, dated) | rows))
+                    rewritten.append(dated)
+                elif self._chunks.has_rows(writer, dated, min(rows)[:SUB_BYTES_IN_KEY]):
                     added += [(dated, chunk) for chunk in self._merged(writer, dated, rows)]
                     rewritten.append(dated)
+                else:
+                    added.append((dated, rows))
         chunks = self._encoded_chunks(writer, added, values)
         self._chunks.put_encoded(writer, self._compressed(chunks) if compress else chunks)
         if values is not None:
             for dated in rewritten:  # A replaced frame may have been the last one with its value.
-                values.delete_others(writer, dated, self._digests(writer, dated))
+                if values.has_group(writer, dated):
+                    values.delete_others(writer, dated, self._digests(writer, dated))
+
+    def _has_several_chunks(self, writer: Any, dated: bytes) -> bool:
+        """Return whether rewriting the group repays its cost. On a busy node, many short runs have one chunk so far."""
+        first = self._chunks.first_sub(writer, dated, b"")
+        return first is not None and self._chunks.has_rows(writer, dated, first + b"\x00")
+
+    def _extracted(self, writer: Any, dated: bytes) -> Rows:
+        """Delete a group's chunks, and return their rows."""
+        rows = {sub: row for _, chunk in self._decoded_chunks(writer, dated, b"") for sub, row in chunk.items()}
+        self._chunks.delete_groups(writer, (dated,))
+        return rows
 
     def _merged(self, writer: Any, dated: bytes, rows: Rows) -> Iterator[Rows]:
         """Yield ``rows``, merged with the stored chunks into whose ranges they fall."""

@@ -86,6 +86,9 @@ class LargeValues:
             size += len(parts[-1])
         return Frame(b"".join([*parts, cut.after]), cut.appended_ms)
 
+    def has_group(self, reader: Any, dated: bytes) -> bool:
+        return self._pieces.has_rows(reader, dated, b"")
+
     def delete_groups(self, writer: Any, groups: Collection[bytes]) -> None:
         """Delete all values of these dated groups."""
         self._pieces.delete_groups(writer, groups)

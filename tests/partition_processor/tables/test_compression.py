@@ -138,6 +138,16 @@ async def test_similar_entries_of_a_journal_take_little_more_space_than_one(part
     assert 2_000 < partition.stored_bytes() < 3_000
 
 
+@pytest.mark.parametrize("large", [b"", noise(9_000)], ids=["small input", "large input"])
+async def test_a_journal_of_many_write_backs_is_compressed_as_a_whole_when_its_invocation_completes(partition, large):
+    await partition.start(large)
+    for number in range(6):
+        await partition.apply(c.Effects(ID, 1, (output(noise(2_000) + b"%d" % number),)))
+    assert partition.stored_bytes() - len(large) > 12_000
+    await partition.apply(c.Effects(ID, 1, (output(noise(2_000)), END)))
+    assert partition.stored_bytes() - len(large) < 3_000
+
+
 async def test_replicas_that_compress_differently_have_the_same_digest(tmp_path, monkeypatch):
     sizes, digests = set(), set()
     for level in (-50, 9):

@@ -46,9 +46,9 @@ class VirtualTime:
         return self.call_later(0.0, callback)
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Event:
-        self._asked += 1
+        self._asked = number = self._asked + 1  # Creating the event can run a finalizer that schedules another.
         event = Event(callback)
-        heapq.heappush(self._heap, (self._now + max(0.0, seconds), self._asked, event))
+        heapq.heappush(self._heap, (self._now + max(0.0, seconds), number, event))
         return event
 
     def worker(self, name: str) -> VirtualWorker:

@@ -1,4 +1,4 @@
-"""Classifies the errors of model providers and of agent frameworks as terminal or transient.
+"""Makes the errors of model providers and of agent frameworks terminal.
 
 A terminal error keeps its class, so that ``except UsageLimitExceeded`` and a framework's fallbacks still match: it is
 replaced by a copy whose class also inherits from `TerminalError`.
@@ -11,34 +11,24 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, cast
 
-from holdfast import RetryableError, TerminalError
+from holdfast import TerminalError
 
-TRANSIENT_STATUSES = frozenset({408, 409, 425, 429})
-"""The statuses below 500 that a later request may not get."""
 FRAMEWORK_ERROR_CODE = 422
 CAUSES_MAX = 10
 """Longest chain of causes that is searched. A chain can be cyclic."""
 CLASSES_MAX = 1_000
 
 
-def classify_provider_error(error: Exception) -> Exception:
-    """Return a terminal copy if the provider has refused the request, and otherwise ``error``, which is retried.
-
-    A request that has no UTF-8 encoding is terminal too, because each retry would be built from the same journal.
-    """
-    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
-        text = error.object[error.start : error.end]
-        message = f"a prompt or a tool's result can't be sent to the model: it has the lone surrogate {text!a}"
-        return TerminalError(message, code=FRAMEWORK_ERROR_CODE)
-    status = None if isinstance(error, TerminalError | RetryableError) else _refusal_status(error)
-    return error if status is None else as_terminal(error, status)
-
-
 def status_of(error: BaseException) -> int | None:
-    """Return the HTTP status of the response that caused an error, as the providers' clients and httpx report it."""
-    for cause in _causes(error):
+    """Return the HTTP status of the response that caused an error, as the providers' clients and httpx report it.
+
+    It is None for an error inside a successful response. A group has the status of its first member.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return status_of(cast("BaseExceptionGroup[BaseException]", error).exceptions[0])
+    for cause in causes(error):
         for holder in (cause, getattr(cause, "response", None)):
-            if isinstance(status := getattr(holder, "status_code", None), int):
+            if isinstance(status := getattr(holder, "status_code", None), int) and status >= 400:
                 return status
     return None
 
@@ -47,7 +37,10 @@ def as_terminal(error: Exception, code: int = FRAMEWORK_ERROR_CODE) -> TerminalE
     """Return a copy of the error that is also a TerminalError. Its metadata ``error`` is the name of the class."""
     if isinstance(error, TerminalError):
         return error
-    terminal = _terminal_copy(error)
+    try:
+        terminal = _terminal_copy(error)
+    except TypeError:  # The class of an extension module, such as Pydantic's ValidationError, may refuse that.
+        terminal = TerminalError(str(error))
     message = getattr(error, "message", None)
     state = {"message": message if isinstance(message, str) else str(error), "code": code}
     vars(terminal).update(state, metadata={"error": type(error).__name__})
@@ -65,22 +58,13 @@ def terminal_errors(*kinds: type[Exception]) -> Generator[None]:
     except kinds as error:
         if isinstance(error, TerminalError):
             raise
-        wrapped = next((cause for cause in _causes(error) if isinstance(cause, TerminalError)), None)
+        wrapped = next((cause for cause in causes(error) if isinstance(cause, TerminalError)), None)
         if wrapped is not None:
             raise wrapped from None
         raise as_terminal(error) from error
 
 
-def _refusal_status(error: BaseException) -> int | None:
-    """Return the status if a repeated request would be refused again. A group of fallbacks counts if all were."""
-    if isinstance(error, BaseExceptionGroup):
-        statuses = [_refusal_status(each) for each in cast("BaseExceptionGroup[BaseException]", error).exceptions]
-        return statuses[0] if all(statuses) else None
-    status = status_of(error)
-    return status if status is not None and 400 <= status < 500 and status not in TRANSIENT_STATUSES else None
-
-
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes(error: BaseException) -> Iterator[BaseException]:
     cause: BaseException | None = error
     for _ in range(CAUSES_MAX):
         if cause is None:

@@ -18,10 +18,11 @@ from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
+from holdfast._handler.steps.reporting import running_step
 from holdfast.adapters import began_on_earlier_sdk, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
-from holdfast.agents._errors import classify_provider_error
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
+from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
@@ -42,6 +43,7 @@ class _ModelCall:
     """The state of one execution of a model's step."""
 
     message_id: str | None  # the `Text.message` of its items; None if its text is not emitted
+    has_asked: bool = False  # whether it has sent a request to a model
     is_reported: bool = False
     input_tokens: int = 0
     output_tokens: int = 0
@@ -52,6 +54,7 @@ _DELEGATING_CALL: ContextVar[str] = ContextVar("holdfast_delegating_call", defau
 """The identity of the tool call for which this agent works. It tells the steps of parallel delegates apart."""
 APPROVER: ContextVar[Approver | None] = ContextVar("holdfast_approver", default=None)
 """The approver of the running turn, which the agents that it delegates to use as well."""
+_UNKNOWN_FAILURES = UnknownFailures()
 
 skip_frames("holdfast.agents")
 
@@ -75,24 +78,32 @@ class AgentSteps:
     async def model(
         self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False, prompt_characters: int = 0
     ) -> bytes:
-        """Run a model call as a step, in which it may use `emit_text` and `report_usage`.
+        """Run a model call as a step, in which it may use `note_request`, `emit_text` and `report_usage`.
 
         The provider's errors are classified. ``prompt_characters`` is needed only if ``counts_tokens`` is set.
         """
         if self.streams and began_on_earlier_sdk():
             self.ctx.random.getrandbits(48)  # That SDK drew the message's id here, and later values depend on it.
+        invocation_id = self.ctx.id
+        retry = self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None)
 
         async def run() -> bytes:
             state = _ModelCall(secrets.token_hex(6) if self.streams else None)
             _MODEL_CALL.set(state)
             ENCLOSING_STEP.set(EnclosingStep(name))
+            key = invocation_id, running_step("a model call")[1]
             try:
                 result = await call()
             except Exception as error:
-                classified = classify_provider_error(error)
+                classified = classify_provider_error(error, is_from_model=state.has_asked)
+                if isinstance(classified, TerminalError):
+                    _UNKNOWN_FAILURES.forget(key)
+                elif state.has_asked and not (retry is not None and retry.ends):
+                    _UNKNOWN_FAILURES.count(key, name, error)
                 if classified is error:
                     raise
                 raise classified from error
+            _UNKNOWN_FAILURES.forget(key)
             if not state.is_reported and self.counts_tokens:  # The step has made no request, as some graph nodes do.
                 settle_weight(0)
             return result
@@ -104,7 +115,7 @@ class AgentSteps:
             name=name,
             type=bytes,
             identity=_DELEGATING_CALL.get(),
-            retry=self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None),
+            retry=retry,
             timeout=self.options.get("model_timeout"),
             limit=limit,
             weight=estimate if self.counts_tokens else None,
@@ -231,6 +242,12 @@ async def emit_text(text: str) -> None:
         await emit(Text(text, state.message_id))
 
 
+def note_request() -> None:
+    """Record that the running step asks a model, so that its errors count as a model's. Do nothing in other code."""
+    if (state := _MODEL_CALL.get()) is not None:
+        state.has_asked = True
+
+
 def report_usage(model: str | None, input_tokens: int | None, output_tokens: int | None) -> None:
     """Record a response's model and tokens for the timeline and for ``token_limit``. The calls of one step add up.
 
@@ -238,7 +255,7 @@ def report_usage(model: str | None, input_tokens: int | None, output_tokens: int
     """
     if (state := _MODEL_CALL.get()) is None:
         return
-    state.is_reported = True
+    state.has_asked = state.is_reported = True
     state.input_tokens += input_tokens or 0
     state.output_tokens += output_tokens or 0
     if total := state.input_tokens + state.output_tokens:

@@ -13,7 +13,7 @@ from langgraph.constants import TAG_NOSTREAM
 
 from holdfast import UsageError, emit
 from holdfast.agents._items import Text
-from holdfast.agents._steps import report_usage
+from holdfast.agents._steps import note_request, report_usage
 from holdfast.agents.langgraph._internals import StreamMessagesHandler
 
 T = TypeVar("T")
@@ -26,6 +26,9 @@ class UsageReporter(BaseCallbackHandler):
     """Adds the model and the token counts of each model call to the details of the running step."""
 
     run_inline = True
+
+    def on_llm_error(self, error: BaseException, **_: Any) -> None:
+        note_request()
 
     def on_llm_end(self, response: LLMResult, **_: Any) -> None:
         if (message := _message_of(response)) is not None:

@@ -16,13 +16,11 @@ from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError, UsageError
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
-from holdfast.agents._steps import emit_text, report_usage
+from holdfast.agents._model_errors import ResponseFailed, Verdict, verdict_of
+from holdfast.agents._steps import emit_text, note_request, report_usage
 from holdfast.agents._values import decode, encode
 from holdfast.agents.openai_agents._internals import ModelProxy
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
-
-TRANSIENT_CODES = (None, "server_error", "rate_limit_exceeded", "vector_store_timeout")
-"""The codes of errors in a response's stream after which the request is repeated."""
 
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
 _COMMON_ITEMS: dict[str, type[BaseModel]] = {
@@ -78,9 +76,12 @@ class StepModel(ModelProxy):
         steps, emits_text = self._run.steps, not IS_IN_TOOL.get()
 
         async def execute() -> bytes:
+            note_request()
             try:
                 recorded = await (self._stream(request, emits_text) if steps.streams else self._get(request))
             except AgentsException as error:
+                if verdict_of(error) is Verdict.TRANSIENT:  # The SDK reports any failed response as misbehaviour.
+                    raise
                 raise as_terminal(error) from error
             usage: dict[str, Any] = recorded["usage"] or {}
             report_usage(recorded["model"], usage.get("input_tokens"), usage.get("output_tokens"))
@@ -183,7 +184,6 @@ def _failure(event: Any) -> Exception:
     if event.type == "response.incomplete":
         reason = getattr(event.response.incomplete_details, "reason", "no reason given")
         return TerminalError(f"the model's response is incomplete: {reason}", code=FRAMEWORK_ERROR_CODE)
-    error = event.response.error if event.type == "response.failed" else event
-    code = getattr(error, "code", None)
-    message = f"the model's response failed: {getattr(error, 'message', 'no reason given')} ({code})"
-    return RuntimeError(message) if code in TRANSIENT_CODES else TerminalError(message, code=FRAMEWORK_ERROR_CODE)
+    error = event.response.error if event.type == "response.failed" else getattr(event, "error", None) or event
+    fields = cast("dict[str, Any]", error if isinstance(error, dict) else _json(error) or {})
+    return ResponseFailed(fields.get("code"), fields.get("message", "no reason given"))

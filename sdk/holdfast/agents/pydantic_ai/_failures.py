@@ -16,7 +16,8 @@ from pydantic_ai.exceptions import (
 )
 
 from holdfast import TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, classify_provider_error, status_of
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._model_errors import classify_provider_error
 
 _PUBLIC: list[Any] = [getattr(exceptions, name) for name in exceptions.__all__]
 _ERRORS = [

@@ -39,7 +39,7 @@ from holdfast.agents import _values
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
 from holdfast.agents._options import is_handler_code
 from holdfast.agents._shared import Loan, Shared
-from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, report_usage
+from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, report_usage
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
 
 TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
@@ -193,6 +193,7 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
 
     async def _ask_model(self, params: Any) -> Any:
         """Run an operation of the model. An answer is streamed within the step, even if the run wants it whole."""
+        note_request()
         identity, request_stream = self._operation.operation_id, self._backend.request_stream
         if isinstance(identity, ModelRequestId) and not identity.streaming and request_stream is not None:
             result = _response_of(await request_stream(params))

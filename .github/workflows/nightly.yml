@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, oldest]
+        target: [test-long, oldest, newest-frameworks]
     steps:
       - uses: actions/checkout@v6
         with:

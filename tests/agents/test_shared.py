@@ -1,7 +1,6 @@
-"""What all adapters share, without a framework: steps, stream items, approvals, errors, options and versions."""
+"""What all adapters share, without a framework: steps, stream items, approvals, errors and options."""
 
 import asyncio
-import tomllib
 from types import SimpleNamespace
 
 import pytest
@@ -17,13 +16,11 @@ from holdfast.agents import (
     Text,
     ToolEnded,
     ToolStarted,
-    _versions,
 )
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._options import check_options
 from holdfast.agents._steps import AgentSteps, emit_text, report_usage
 from holdfast.testing import Engine
-from tests.repository.sources import ROOT
 from tests.waiting import until
 
 
@@ -276,16 +273,3 @@ def test_a_cancellation_that_a_framework_has_wrapped_is_unwrapped():
 def test_invalid_options_are_refused(options, message):
     with pytest.raises(DefinitionError, match=message):
         check_options(options)
-
-
-@pytest.mark.parametrize("version", ["2.9.0", "2.81.9", "3.0.0b1"])
-def test_an_unsupported_version_is_refused(monkeypatch, version):
-    monkeypatch.setattr(_versions.metadata, "version", lambda _: version)
-    with pytest.raises(ImportError, match=f"but {version} is installed: run pip install"):
-        _versions.require_framework("adapter", "pydantic-ai")
-
-
-def test_the_supported_versions_are_those_of_the_extras():
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    for extra, (distribution, oldest, unsupported) in _versions.SUPPORTED.items():
-        assert f"{distribution}>={oldest},<{unsupported}" in extras[extra]

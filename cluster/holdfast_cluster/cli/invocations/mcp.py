@@ -11,6 +11,7 @@ import socket
 import sys
 from collections.abc import Coroutine
 from contextlib import redirect_stdout
+from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ import click
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import connection_options, credential_environment
+from holdfast_proto.frameworks import checked_framework
 from holdfast_proto.installation import install_hint
 from holdfast_proto.quantity import parse_size
 from holdfast_proto.text import Unreadable, file_path, host_port
@@ -85,8 +87,7 @@ def mcp(
     """
     if http is None and (given := [name for name, value in http_options.items() if value]):
         raise CommandFailed(f"--{given[0].replace('_', '-')} has no effect without --http", USAGE)
-    if find_spec("mcp") is None:
-        raise CommandFailed(f"this command needs additional packages: {install_hint('mcp')}", USAGE)
+    _check_package()
     from holdfast._client.credentials import Credentials
     from holdfast_cluster.mcp.node_client import NodeClient
     from holdfast_cluster.mcp.stdio import serve_stdio
@@ -106,6 +107,20 @@ def mcp(
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}" if error.filename else str(error), USAGE) from None
     asyncio.run(serving)
+
+
+def _check_package() -> None:
+    if find_spec("mcp") is None:
+        raise CommandFailed(f"this command needs additional packages: {install_hint('mcp')}", USAGE)
+    try:
+        with checked_framework("holdfast mcp", "mcp"):
+            from holdfast_cluster.mcp.compatibility import check_names
+
+            check_names()
+            for transport in ("stdio", "http"):
+                import_module(f"holdfast_cluster.mcp.{transport}")
+    except ImportError as error:
+        raise CommandFailed(str(error), USAGE) from None
 
 
 def _limits(wait_s: float | None, max_result: str | None) -> Limits:

@@ -12,11 +12,14 @@
 Each node, router, tool call and task is a step, and each ``interrupt`` is a request for approval.
 """
 
-from holdfast.agents._versions import require_framework
+from holdfast_proto.frameworks import checked_framework
 
-require_framework(__name__, "langgraph")
+with checked_framework(__name__, "langgraph"):
+    from holdfast.agents.langgraph._internals import check_names
 
-from holdfast.agents.langgraph._durable import DurableGraph, durable  # noqa: E402
-from holdfast.agents.langgraph._options import GraphOptions  # noqa: E402
+    check_names()
+
+    from holdfast.agents.langgraph._durable import DurableGraph, durable
+    from holdfast.agents.langgraph._options import GraphOptions
 
 __all__ = ["DurableGraph", "GraphOptions", "durable"]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, messages_from_dict
 from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import ensure_config, merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
 from langgraph.types import Command
@@ -181,7 +182,7 @@ class _Call:
         configurable = config.get("configurable", {})
         self.kwargs = kwargs
         if uses_thread and isinstance(graph.checkpointer, BaseCheckpointSaver):
-            if "thread_id" not in private.ensure_config(graph.config, config).get("configurable", {}):
+            if "thread_id" not in merge_configs(graph.config, ensure_config(config)).get("configurable", {}):
                 raise UsageError(
                     f"the graph {graph.name} has a checkpointer, so it needs a thread, as in "
                     '{"configurable": {"thread_id": ctx.id}}; a durable graph also works without a checkpointer'

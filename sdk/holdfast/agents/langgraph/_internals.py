@@ -2,7 +2,7 @@
 
 LangGraph has no extension point for running a node elsewhere. Its middleware exists only for ``create_agent``, and a
 checkpointer can neither name a step nor retry it. So the adapter replaces the runnables in a copy of the compiled
-graph, and passes its own functions under the private keys of a node's config. It supports one minor version.
+graph, and passes its own functions under the private keys of a node's config. `check_names` lists them.
 """
 
 # pyright: reportPrivateUsage=false
@@ -15,20 +15,25 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any, cast
 
 from langchain_core.runnables import Runnable
 from langgraph._internal import _constants
-from langgraph._internal._config import ensure_config, recast_checkpoint_ns
+from langgraph._internal._config import recast_checkpoint_ns
 from langgraph._internal._runnable import RunnableCallable
 from langgraph._internal._scratchpad import PregelScratchpad
 from langgraph.graph._branch import BranchSpec
 from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
+from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
 from langgraph.types import _interrupt_id as interrupt_id
 
-__all__ = ["StreamMessagesHandler", "ensure_config", "ensure_message_ids", "interrupt_id", "recast_checkpoint_ns"]
+from holdfast_proto.frameworks import require_attributes, require_call, require_use
+
+__all__ = ["StreamMessagesHandler", "ensure_message_ids", "interrupt_id", "recast_checkpoint_ns"]
 
 CALL = _constants.CONFIG_KEY_CALL
 CHECKPOINTER = _constants.CONFIG_KEY_CHECKPOINTER
@@ -48,6 +53,24 @@ STATUS_CHANNELS = (_constants.RESUME, _constants.INTERRUPT, _constants.ERROR, _c
 
 ToolCallRunner = Callable[[Any, Any], Awaitable[Any]]
 """A function that takes a tool call and its ``ToolRuntime``, and returns the tool's message or command."""
+
+
+def check_names() -> None:
+    """Raise AttributeError or TypeError if LangGraph has changed a name that importing this module does not check."""
+    require_use(Pregel.astream, "CONFIG_KEY_RUNNER_SUBMIT")
+    require_use(PregelNode.__init__, "bound", "writers", "retry_policy", "timeout", "error_handler_node")
+    require_use(ToolNode._afunc, "_arun_one")
+    require_call(ToolNode._arun_one, ToolNode, "call", "input type", "runtime")
+    require_use(ToolNode.__init__, "_wrap_tool_call", "_awrap_tool_call")
+    require_use(RunnableCallable.__init__, "func", "afunc", "kwargs")
+    require_attributes(BranchSpec, "path", "_replace", "run")
+    require_use(BranchSpec.run, "RunnableCallable", "_aroute")
+    require_attributes(ChannelWriteTupleEntry, "mapper", "_replace")
+    require_use(ChannelWrite.__init__, "writes")
+    require_call(ensure_message_ids, "channels", "writes", input_run_id=None)
+    require_call(interrupt_id, "namespace", 0)
+    require_call(recast_checkpoint_ns, "namespace")
+    scratchpad(cast("PregelScratchpad", SimpleNamespace(step=0, stop=0)), bool)
 
 
 def scratchpad(outer: PregelScratchpad, next_answer: Callable[[bool], Any]) -> PregelScratchpad:

@@ -11,11 +11,14 @@
 Each model call, tool call and guardrail is a step, also in the agents that it hands off to or uses as tools.
 """
 
-from holdfast.agents._versions import require_framework
+from holdfast_proto.frameworks import checked_framework
 
-require_framework(__name__, "openai-agents")
+with checked_framework(__name__, "openai-agents"):
+    from holdfast.agents.openai_agents._internals import check_names
 
-from holdfast.agents.openai_agents._durable import DurableAgent, durable  # noqa: E402
-from holdfast.agents.openai_agents._runner import DurableStream  # noqa: E402
+    check_names()
+
+    from holdfast.agents.openai_agents._durable import DurableAgent, durable
+    from holdfast.agents.openai_agents._runner import DurableStream
 
 __all__ = ["DurableAgent", "DurableStream", "durable"]

@@ -1,7 +1,7 @@
 """The private and experimental names of the Agents SDK that the adapter needs. No other module uses one.
 
 The SDK has no extension point for durable execution, so the adapter runs copies of the agents, whose models, tools and
-guardrails it replaces. That needs a few facts which the SDK keeps to itself. It supports one minor version.
+guardrails it replaces. That needs a few facts which the SDK keeps to itself. `check_names` lists them.
 """
 
 # pyright: reportPrivateUsage=false
@@ -12,18 +12,39 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from agents import Agent, FunctionTool, Handoff, Model
+from agents import Agent, FunctionTool, Handoff, Model, Runner
 from agents import tool as sdk_tool
+from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure_error_function
 from agents.tool_context import ToolContext
 
-__all__ = ["AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
+from holdfast_proto.frameworks import require_attributes, require_call, require_use
+
+__all__ = ["FAKE_RESPONSES_ID", "AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
 
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
 _TOOL_NOTES = ("_custom_data", sdk_tool._DEFAULT_FAILURE_HANDLED_ATTR)
 """The attributes of its context in which a tool call leaves information for the runner."""
+
+
+def check_names() -> None:
+    """Raise AttributeError or TypeError if the SDK has changed a name that importing this module does not check."""
+    for entry in (Runner.run, Runner.run_streamed):
+        require_use(entry, "DEFAULT_AGENT_RUNNER")
+    require_use(cast("Any", Agent).as_tool, "Runner", "run", "run_streamed")
+    require_attributes(Model, "_get_request_settings")
+    invoker = sdk_tool._FailureHandlingFunctionToolInvoker
+    require_call(invoker.prepare_arguments, invoker, "arguments", "tool")
+    require_call(invoker.__agents_bind_function_tool__, invoker, "tool")
+    require_attributes(invoker, "_get_wrapped_callable")
+    require_attributes(FunctionTool, "_agent_instance")
+    require_attributes(Handoff, "_agent_ref")
+    require_use(cast("Any", ToolContext).__init__, "_custom_data")
+    require_call(sdk_tool.set_function_tool_failure_error_function, "tool", None)
+    require_call(invoke_function_tool, function_tool=None, context=None, arguments="")
+    require_call(maybe_invoke_function_tool_failure_error_function, function_tool=None, context=None, error=None)
 
 
 class ModelProxy(Model):

@@ -19,7 +19,7 @@ from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
 from holdfast.agents._model_errors import ResponseFailed, Verdict, verdict_of
 from holdfast.agents._steps import emit_text, note_request, report_usage
 from holdfast.agents._values import decode, encode
-from holdfast.agents.openai_agents._internals import ModelProxy
+from holdfast.agents.openai_agents._internals import FAKE_RESPONSES_ID, ModelProxy
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
 
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
@@ -126,7 +126,7 @@ def _record(
 ) -> dict[str, Any]:
     """Return the result of a model's step. A whole response would repeat the instructions and the tools' schemas."""
     return {
-        "id": None if response_id == "__fake_id__" else response_id,  # Chat Completions has no id to continue from.
+        "id": None if response_id == FAKE_RESPONSES_ID else response_id,  # Chat Completions has no id of its own.
         "model": model if isinstance(model, str) else None,
         "output": [_json(item) for item in output],
         "usage": usage and {name: _json(getattr(usage, name, None)) for name in _USAGE_FIELDS},
@@ -145,7 +145,7 @@ def _response(recorded: dict[str, Any]) -> responses.Response:
     """Rebuild a response as the openai package does: without validation, so that unknown fields are accepted."""
     fields = {name: recorded[name] for name in ("model", "output", "usage")}
     return responses.Response.model_construct(
-        id=recorded["id"] or "__fake_id__", object="response", status="completed", **fields
+        id=recorded["id"] or FAKE_RESPONSES_ID, object="response", status="completed", **fields
     )
 
 

@@ -1,9 +1,12 @@
 """Makes a Pydantic AI agent durable; see `durable`."""
 
-from holdfast.agents._versions import require_framework
+from holdfast_proto.frameworks import checked_framework
 
-require_framework(__name__, "pydantic-ai")
+with checked_framework(__name__, "pydantic-ai"):
+    from holdfast.agents.pydantic_ai._internals import check_names
 
-from holdfast.agents.pydantic_ai._agent import DurableAgent, durable  # noqa: E402
+    check_names()
+
+    from holdfast.agents.pydantic_ai._agent import DurableAgent, durable
 
 __all__ = ["DurableAgent", "durable"]

@@ -30,7 +30,7 @@ from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents.pydantic_ai._capability import Durability
-from holdfast.agents.pydantic_ai._model_lifetime import guard_models
+from holdfast.agents.pydantic_ai._internals import guard_models
 from holdfast.agents.pydantic_ai._timestamps import stabilize
 
 TOOL_THREADS_MAX = 64

@@ -1,15 +1,60 @@
-"""The private names of Pydantic AI that the adapter needs. No other module uses one."""
+"""The private names of Pydantic AI that the adapter needs, and its one patch. No other module uses such a name."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from functools import wraps
+from typing import Any, cast
 
 from pydantic_ai import _output
 from pydantic_ai._function_schema import FunctionSchema
-from pydantic_ai.agent import AbstractAgent, WrapperAgent
+from pydantic_ai.agent import AbstractAgent, Agent, WrapperAgent
+from pydantic_ai.models import Model
+from pydantic_ai.models.fallback import FallbackModel
+
+from holdfast.adapters import current_context
+from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 Wrap = Callable[[Any], Any]
+
+
+def check_names() -> None:
+    """Raise AttributeError or TypeError if Pydantic AI has changed a name that importing this module does not check."""
+    agent, output = cast("Any", Agent), cast("Any", _output)
+    require_use(agent._prepare_run, "_prepare_output_schema", "_output_validators")
+    require_use(agent._run_output_toolset, "_output_toolset")
+    require_call(agent._prepare_output_schema, agent, None)
+    require_attributes(output, "BaseOutputProcessor", "OutputToolset")
+    require_attributes(output.OutputSchema, "toolset")
+    require_attributes(output.ObjectOutputProcessor, "_choice_values")
+    require_call(output.ObjectOutputProcessor.call, None, "output", run_context=None, wrap_validation_errors=False)
+    require_attributes(output.OutputValidator, "function", "validate")
+    require_attributes(FunctionSchema, "function", "call")
+
+
+def guard_models() -> None:
+    """Make ``async with model`` do nothing in a handler, for the whole process. Call it once.
+
+    A run enters each model that a fallback or a selector chooses, and exits it at its end. In a handler that would
+    close an HTTP client that the steps of other invocations use, and take the provider's lock on the handler's event
+    loop, where an attempt that ends never releases it. Pydantic AI has no hook between choosing and entering a model.
+    """
+    _guard(Model)
+    _guard(FallbackModel)
+
+
+def _guard(kind: Any) -> None:
+    enter, leave = kind.__aenter__, kind.__aexit__
+
+    @wraps(enter)
+    async def guarded_enter(model: object) -> object:
+        return await enter(model) if current_context() is None else model
+
+    @wraps(leave)
+    async def guarded_exit(model: object, *error: object, **named: object) -> object:
+        return await leave(model, *error, **named) if current_context() is None else None
+
+    kind.__aenter__, kind.__aexit__ = guarded_enter, guarded_exit
 
 
 def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap) -> AbstractAgent[Any, Any]:

@@ -31,6 +31,7 @@ import os
 import shutil
 import statistics
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import asdict, dataclass, field
@@ -150,6 +151,7 @@ async def compare(
             purge.set_retention(running, retention)
             kept[system] = purge.count_invocations(running)
         await asyncio.sleep(REST_SECONDS)  # The other nodes learn of the new retention.
+    started_at = time.monotonic()
     if name in PROGRAMS:
         await check_answers(up, name, desk)
 
@@ -163,7 +165,8 @@ async def compare(
             results[system].warm_up_runs = (await load(system, options.warm_up)).calls
         results[system].rows.append(await load(system, options.seconds))
     if options.purge:
-        used = await asyncio.gather(*[purge.measure(system, up[system], retention, kept[system]) for system in up])
+        purges = [purge.measure(system, up[system], retention, started_at, kept[system]) for system in up]
+        used = await asyncio.gather(*purges)
         for rounds, seconds in zip(results.values(), used, strict=True):
             rounds.purge_cpu_us = seconds / rounds.runs * 1e6
     return results

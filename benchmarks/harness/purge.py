@@ -3,10 +3,11 @@
 ::
 
     |── the rounds of all systems ──|                                     all rows are retained, and reach the disk
-    |──────────── retention ─────────────|── purge ──|─ idle ─|
+    |──────────── retention ─────────────|── purge ──|── idle ──|
 
-A purge during the rounds would take the CPU from the other system. The nodes' CPU after the rounds, less what they use
-when idle, is the cost of the purge. It counts only if the system then has no invocation left.
+A purge during the rounds would take the CPU from the other system. The nodes' CPU from the end of the first run's
+retention on, less what they use when idle, is the cost of the purge. The idle use varies, so the figure needs thousands
+of runs. It counts only if the system then has no invocation left.
 """
 
 from __future__ import annotations
@@ -45,12 +46,15 @@ def count_invocations(running: Running) -> int:
     return int(answer["rows"][0]["retained"])
 
 
-async def measure(name: str, running: Running, retention_seconds: int, kept: int) -> float:
+async def measure(name: str, running: Running, retention_seconds: int, started_at: float, kept: int) -> float:
     """Wait until the runs that have just ended are purged, and return the nodes' CPU seconds for that.
 
-    ``kept`` invocations are older than `set_retention`. Raises LoadFailed if more remain."""
-    busy_seconds, busy_cpu = await _cpu_during(running, retention_seconds + PURGE_SECONDS)
-    idle_seconds, idle_cpu = await _cpu_during(running, SCAN_SECONDS)
+    The first run started at ``started_at``, by `time.monotonic`. ``kept`` invocations are older than `set_retention`.
+    Raises LoadFailed if more remain."""
+    unexpired_seconds = max(0.0, started_at + retention_seconds - time.monotonic())
+    await asyncio.sleep(unexpired_seconds)
+    busy_seconds, busy_cpu = await _cpu_during(running, retention_seconds - unexpired_seconds + PURGE_SECONDS)
+    idle_seconds, idle_cpu = await _cpu_during(running, PURGE_SECONDS)
     if (left := await asyncio.to_thread(count_invocations, running) - kept) > 0:
         raise LoadFailed(f"{name} has not purged {left} invocations {PURGE_SECONDS} s after their retention")
     return max(0.0, busy_cpu - idle_cpu * busy_seconds / idle_seconds)

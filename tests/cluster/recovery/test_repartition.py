@@ -23,6 +23,7 @@ from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.command import FORMAT_VERSION, Attach, ResponseSink
 from holdfast_partition_processor.model.division import Family
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
@@ -31,8 +32,9 @@ from holdfast_partition_processor.model.state_list import ListHead, ListItem, it
 from holdfast_partition_processor.tables import file_division
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
+from holdfast_partition_processor.tables.store_file import StoreFile
 from tests.cluster.backup.built_archive import BuiltArchive, open_tables
-from tests.cluster.recovery.test_recover import LOG, WHOLE, calls, files, recover, survivor
+from tests.cluster.recovery.test_recover import LOG, MIB, WHOLE, calls, files, recover, survivor
 from tests.partition_processor.leader.fakes import invoke
 from tests.programs.repartition.rig import rows_of
 
@@ -179,6 +181,13 @@ def test_a_backup_is_restored_into_more_partitions_only_on_request(tmp_path):
     assert [calls(new, number) for number in range(4)] == [[], [], [1], [2]]
 
 
+def test_a_childs_file_has_its_parents_format(tmp_path):
+    """Otherwise it would store journals in the first layout, and an earlier release would open it."""
+    assert restore(archive_with(tmp_path), "--partitions", 4).exit_code == 0
+    with closing(StoreFile.open(tmp_path / "new" / "partitions" / "3", 3, MIB)) as file:
+        assert file._format(file.reader) == FORMAT_VERSION
+
+
 def test_a_repartitioning_that_was_killed_can_be_run_again(tmp_path, monkeypatch):
     archive, new, killed, copy = archive_with(tmp_path), tmp_path / "new", tmp_path / "killed", repartition.copy_rows
 
@@ -233,11 +242,13 @@ def test_rows_follow_their_invocation_or_reach_all_children(tmp_path):
 
 
 def test_messages_are_delivered_once_and_their_numbers_start_again(tmp_path):
-    """Partition 0 has applied the first message, and has purged its invocation since."""
+    """Partition 0 has applied the first message, and has purged its invocation since. The third causes a reply."""
     archive, to_0 = BuiltArchive(tmp_path / "archive"), bytes(2)
-    outbox = [(t.OUTBOX, to_0, number.to_bytes(8, "big"), invoke(number, key=QUARTER)) for number in (1, 2)]
+    attach = Attach(invoke(9).id, ResponseSink(invoke(8, key=3 * QUARTER).id, 1, 0x8012), wait=True)
+    messages = [invoke(1, key=QUARTER), invoke(2, key=QUARTER), attach]
+    outbox = [(t.OUTBOX, to_0, number.to_bytes(8, "big"), each) for number, each in enumerate(messages, 1)]
     archive.add_snapshot(0, 0, asyncio.run(archive.tables(0, 0, (t.DEDUP, b"", (1).to_bytes(2, "big"), 1))))
-    archive.add_snapshot(1, 0, asyncio.run(archive.tables(1, 0, (t.META, b"", OUTBOX_COUNTER, 2), *outbox)))
+    archive.add_snapshot(1, 0, asyncio.run(archive.tables(1, 0, (t.META, b"", OUTBOX_COUNTER, 3), *outbox)))
     assert restore(archive, "--partitions", 4).exit_code == 0
     assert [calls(tmp_path / "new", number) for number in range(4)] == [[], [2], [], []]
     assert restored_rows(tmp_path, t.DEDUP) == restored_rows(tmp_path, t.OUTBOX) == [[]] * 4

@@ -42,19 +42,17 @@ from holdfast_cluster.routing.request import Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
+from holdfast_partition_processor.machine.invocation import original_input
 from holdfast_partition_processor.machine.invocation.queries import read_stream
 from holdfast_partition_processor.machine.invocation.retention import (
     completion_due_ms,
     may_be_called_again,
     purge_due_ms,
 )
-from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import Command, HandlerType, Ingest, Invoke, NotifySignal, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import size_of
-from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -267,10 +265,7 @@ class LocalLeader(RequestHolder):
         if command.idempotency_key is None:
             return False
         row = self.processor.invocation(command.id)
-        if row is not None and row.checkpoints:
-            return False  # A checkpoint has replaced the original input.
-        frame = self.processor.storage.get(t.JOURNAL, t.sortable_id(command.id), b"\0\0\0\0")
-        return frame is not None and _body(frame.raw[HEADER_BYTES:]) != _body(command.input)
+        return row is not None and original_input.differs(self.processor.storage, row, command.input)
 
     # ------------------------------------------------------------ reads
 
@@ -374,10 +369,6 @@ class LocalLeader(RequestHolder):
     def _refuse(request: Request, error: IngressError) -> None:
         request.withdraw()
         request.answered(refusal(error))
-
-
-def _body(entry: bytes) -> bytes:
-    return pb.InputCommandMessage.FromString(entry).value.content
 
 
 _STAGES = {

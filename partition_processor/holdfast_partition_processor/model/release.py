@@ -88,6 +88,8 @@ KEPT_CALLS_FORMAT = 4
 """From this format on, a call can be pinned to the version of its caller."""
 RESULT_IN_JOURNAL_FORMAT = 4
 """From this format on, OUTPUT holds a result only after the journal, which ends with it, is purged."""
+INPUT_DIGEST_FORMAT = 4
+"""Introduced `Invocation.input_digest`."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 

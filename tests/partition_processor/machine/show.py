@@ -32,6 +32,7 @@ _HIDDEN_FIELDS = {
     "modified_ms",
     "by",
     "incarnation",
+    "input_digest",
     "last_progress_ms",
     "execute_at_ms",
     "status_ms",

@@ -20,7 +20,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, references
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, original_input, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
@@ -54,6 +54,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     large_reads.purge(context, update)
     if update.row.has_step_records:
         step_records.purge(context, update)
+    original_input.keep_digest(context, update)
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
     context.storage.put(t.JOURNAL, update.sub, _INDEX_0, Frame(raw, context.now_ms))

@@ -22,7 +22,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import references
+from holdfast_partition_processor.machine.invocation import original_input, references
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.queries import result_value
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
@@ -108,6 +108,7 @@ def purge_journal(context: ApplyContext, update: InvocationUpdate) -> None:
 
 
 def _clear_journal(context: ApplyContext, update: InvocationUpdate) -> None:
+    original_input.keep_digest(context, update)
     _delete_journal(context, update)
     cleared = {"journal_length": 0, "journal_bytes": 0, "events": 0, "commands": 0, "output_index": 0, "logged": None}
     _save(context, update, journal_purged=True, **cleared)

@@ -1,0 +1,55 @@
+"""The input with which an idempotency key was first used, so that a repetition with another body can be refused.
+
+The key may outlive the journal's first entry, which a checkpoint replaces and a purge deletes. The row then keeps a
+digest of the body. Invocations without a key, and those whose journal lasts as long as their key, compute none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import INPUT_DIGEST_FORMAT
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER_BYTES
+
+DIGEST_BYTES = 16
+
+
+def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Record the digest, because the journal's first entry is about to be deleted. The caller must save the row."""
+    if update.row.idempotency_key is not None and context.format >= INPUT_DIGEST_FORMAT:
+        body = _stored_body(context.storage, update.row)
+        if body is not None:
+            update.row = replace(update.row, input_digest=_digest(body))
+
+
+def differs(storage: t.TableReader, row: Invocation, input: bytes) -> bool:
+    """Return whether ``input``, as in `Invoke`, is known to have another body than the invocation was created with."""
+    if row.input_digest:
+        return _digest(_body(input)) != row.input_digest
+    body = _stored_body(storage, row)
+    return body is not None and body != _body(input)
+
+
+def _stored_body(storage: t.TableReader, row: Invocation) -> bytes | None:
+    frame = None if row.checkpoints else storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
+    return None if frame is None else _body(frame.raw[HEADER_BYTES:])
+
+
+def _body(input: bytes) -> bytes:
+    """Return the value without the headers, which may differ between repetitions."""
+    try:
+        return pb.InputCommandMessage.FromString(input).value.content
+    except DecodeError:
+        return input  # A log may hold any bytes.
+
+
+def _digest(body: bytes) -> bytes:
+    return hashlib.sha256(body).digest()[:DIGEST_BYTES]

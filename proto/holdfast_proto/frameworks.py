@@ -27,7 +27,7 @@ class Framework(NamedTuple):
 
 
 FRAMEWORKS = {
-    "pydantic-ai": Framework("pydantic-ai-slim", "2.82", "2.84"),
+    "pydantic-ai": Framework("pydantic-ai-slim", "2.82", "2.82"),
     "openai-agents": Framework("openai-agents", "0.28", "0.28"),
     "langgraph": Framework("langgraph", "1.3.6", "1.3"),
     "mcp": Framework("mcp", "2.4.1", "2.4"),

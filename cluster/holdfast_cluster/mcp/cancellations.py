@@ -1,7 +1,9 @@
-"""Cancels the invocation of a request that its client has cancelled, unless the client has merely run out of time.
+"""Decides whether an interrupted request cancels its invocation, which could leave an order charged but not shipped.
 
-Nobody has decided to stop such a call, and cancelling it could leave an order charged but not shipped. The protocol
-marks a timeout only in the notification's reason, which the server reports just after it has interrupted the request.
+* A client that sends a cancellation has decided to stop the call, unless its reason is a timeout. The server reports
+  that notification just after it has interrupted the request.
+* A connection or session that closes gives no reason: it may be a user's decision, a timeout or a network's fault. It
+  cancels only a call that has not begun any work.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ REASON_SECONDS_MAX = 0.25
 """How long an interrupted request waits for its reason. A closed connection or session has none."""
 CLOSE_SECONDS_MAX = 2.0
 """How long a gateway that stops waits for the cancellations that it is still sending."""
-TIMEOUTS_MAX = 10_000
-"""The number of timeouts that are remembered, which is as many requests as can be open."""
+NOTIFICATIONS_MAX = 10_000
+"""The number of notifications that are remembered, which is as many requests as can be open."""
 _TIMEOUT = re.compile(r"time[d ]*out", re.IGNORECASE)
 """The TypeScript SDK says "Request timed out", and the Python SDK "timed out after"."""
 
@@ -34,12 +36,11 @@ _TIMEOUT = re.compile(r"time[d ]*out", re.IGNORECASE)
 class Cancellations:
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
-        self._timed_out: deque[int] = deque(maxlen=TIMEOUTS_MAX)
+        self._notified: deque[tuple[int, bool]] = deque(maxlen=NOTIFICATIONS_MAX)  # a request, and if it timed out
         self._sending: set[asyncio.Task[None]] = set()
 
     async def note_reason(self, context: Context, params: mcp.CancelledNotificationParams) -> None:
-        if _TIMEOUT.search(params.reason or ""):
-            self._timed_out.append(_key(context, params.request_id))
+        self._notified.append((_key(context, params.request_id), bool(_TIMEOUT.search(params.reason or ""))))
 
     def abandon(self, context: Context, starting: asyncio.Future[Task]) -> None:
         """Handle the interruption of the request that has started a call, or is still starting it."""
@@ -53,11 +54,15 @@ class Cancellations:
 
     async def _cancel(self, key: int, starting: asyncio.Future[Task]) -> None:
         await asyncio.sleep(REASON_SECONDS_MAX)
-        has_timed_out = key in self._timed_out
+        has_timed_out = dict(self._notified).get(key)
         try:
             task = await starting
-            if has_timed_out:
-                logger.warning("a client has timed out, and %s continues; lower --wait", task.invocation_id)
+            if has_timed_out or (has_timed_out is None and await self._tasks.has_begun_work(task)):
+                logger.warning(
+                    "a client has timed out or disconnected, and %s continues; with a --wait below the client's limit, "
+                    "it would get a handle",
+                    task.invocation_id,
+                )
             else:
                 await self._tasks.cancel(task)
         except (IngressError, CodecFailed) as error:

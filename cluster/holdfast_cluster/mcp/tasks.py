@@ -32,6 +32,7 @@ from holdfast_cluster.mcp.tools import Output, Tool, tool_error
 from holdfast_cluster.security.caller import Caller
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as ingress
+from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
 T = TypeVar("T")
@@ -50,6 +51,9 @@ CONFLICT = 409
 DECLINED = "the user declined"
 _ENDED_FROM_OUTSIDE = ("cancelled", "killed")
 """The messages of the failure with which an invocation ends when it is cancelled or killed."""
+IDLE_ENTRIES_MAX = 32
+_IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.SLEEP})
+"""The journal entries of a handler that has only waited. A journal of more than `IDLE_ENTRIES_MAX` counts as work."""
 _NO_JOURNAL = 2**32 - 1
 """A journal index beyond the end, with which GetInvocation returns only the invocation's row."""
 
@@ -190,6 +194,13 @@ class Tasks:
 
     async def reject(self, question: Question, reason: str) -> None:
         await self.node.reject_awakeable(ingress.RejectAwakeableRequest(awakeable_id=question.id, message=reason))
+
+    async def has_begun_work(self, task: Task) -> bool:
+        """Return whether the journal has, or may have, an entry that stands for an effect."""
+        request = admin.GetInvocationRequest(id=task.invocation_id, page_size=IDLE_ENTRIES_MAX)
+        detail = await self.node.invocation(request)
+        is_whole = len(detail.journal) == detail.invocation.journal_size
+        return not is_whole or any(entry.type not in _IDLE_ENTRIES for entry in detail.journal)
 
     async def cancel(self, task: Task) -> None:
         await self.node.cancel(ingress.AttachRequest(invocation_id=task.invocation_id))

@@ -1,5 +1,7 @@
 """The gateway's test app, plus tools with names and results that clients have refused."""
 
+import asyncio
+import os
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -11,7 +13,7 @@ import msgspec
 import pydantic
 
 from holdfast import Context, Service, serve
-from tests.system.mcp_gateway.app import Order, shop
+from tests.system.mcp_gateway.app import Order, note, shop
 
 results = Service("results.v1", mcp={"read_only": True})
 
@@ -74,6 +76,20 @@ def add_tool(name: str, kind: object, value: object) -> None:
 
 for name, (kind, value) in VALUES.items():
     add_tool(name, kind, value)
+
+
+@shop.handler
+async def transfer(ctx: Context, ledger: str) -> str:
+    await ctx.run(debit, ledger)
+    await ctx.run(note, ledger, "credit")
+    return "transferred"
+
+
+async def debit(ledger: str) -> None:
+    """Note the debit, and stay in flight until the test creates a file."""
+    note(ledger, "debit")
+    while not os.path.exists(f"{ledger}.go"):  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(0.02)
 
 
 @shop.handler

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast import Client
 from tests.cluster.real_node import RealNode, start_node
-from tests.system.mcp_gateway.gateways import HOLDFAST, HttpGateway, invocation_of, tagged
+from tests.system.mcp_gateway.gateways import HOLDFAST, HttpGateway, RawClient, invocation_of, tagged
 from tests.system.mcp_gateway.results_app import VALUES
 from tests.system.mcp_gateway.typescript import Thrown, handle_in, typescript_client
 from tests.waiting import SECONDS_MAX, eventually
@@ -113,6 +113,18 @@ async def test_a_call_continues_when_its_client_times_out(gateways):
         await asyncio.to_thread(eventually, lambda: f"{invocation_id} continues" in log.read_text(), "a warning")
         await gateways.end(invocation_id)
         assert await cluster.attach(invocation_id, timeout=SECONDS_MAX) == "shipped"
+
+
+async def test_a_call_continues_when_its_connection_closes_during_its_first_step(gateways, tmp_path):
+    ledger, log = tmp_path / "ledger", gateways.usual.process.log
+    warnings = log.read_text().count("continues")
+    raw = RawClient(gateways.usual.url, has_tasks=False)
+    call = asyncio.create_task(raw.post("tools/call", name="shop-transfer", arguments={"ledger": str(ledger)}))
+    await asyncio.to_thread(eventually, ledger.exists, "the debit")
+    call.cancel()
+    await asyncio.to_thread(eventually, lambda: log.read_text().count("continues") > warnings, "a warning")
+    (tmp_path / "ledger.go").touch()
+    await asyncio.to_thread(eventually, lambda: ledger.read_text().split() == ["debit", "credit"], "the credit")
 
 
 async def test_a_client_without_forms_answers_with_a_tool(gateways, tmp_path):

@@ -153,7 +153,7 @@ class DurableGraph:
 
     def _check_nesting(self) -> None:
         """In a step of another graph, the finished nodes of this one are that step's progress."""
-        saver = private.ensure_config().get("configurable", {}).get(private.CHECKPOINTER)
+        saver = ensure_config().get("configurable", {}).get(private.CHECKPOINTER)
         check_nesting(self._options, self._has_tools and not isinstance(saver, NestedCheckpoints))
 
     async def _invoke(self, call: _Call) -> Any:

@@ -45,6 +45,9 @@ def move_and_change(trip):
 
 EDITS = [
     move_and_change,
+    lambda trip: setattr(trip, "current", trip.leg.stops[0] if trip.leg.stops else None),
+    lambda trip: isinstance(getattr(trip, "current", None), list) and trip.current.append("current"),
+    lambda trip: trip.done.append((new := [], 1)) or setattr(trip, "current", new),
     lambda trip: setattr(trip, "seat", "3A"),
     lambda trip: setattr(trip, "count", trip.count + 1),
     lambda trip: setattr(trip, "visited", [*trip.visited, "Oslo"]),
@@ -210,6 +213,25 @@ async def test_a_failed_step_is_undone_while_another_one_runs():
     may_end.set()
     await running
     assert shared.value.visited == ["slow"]
+
+
+@pytest.mark.parametrize("fails", [True, False])
+async def test_each_parallel_change_of_a_number_counts_by_itself(fails):
+    shared, journal, may_end = Shared({"balance": 100}, ()), [], asyncio.Event()
+
+    async def slow(deps):
+        deps["balance"] -= 30
+        await may_end.wait()
+        if fails:
+            raise ConnectionError
+
+    running = asyncio.create_task(step(shared, slow))
+    await asyncio.sleep(0)
+    await step(shared, lambda deps: deps.update(balance=deps["balance"] - 10), journal)
+    assert replayed({"balance": 100}, journal) == {"balance": 90}
+    may_end.set()
+    await asyncio.gather(running, return_exceptions=True)
+    assert await step(shared, dict) == shared.value == {"balance": 90 if fails else 60}
 
 
 async def test_the_thread_of_a_step_that_has_timed_out_changes_nothing():

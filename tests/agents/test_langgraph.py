@@ -6,7 +6,9 @@ import random
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Annotated, TypedDict
+from uuid import uuid4
 
 import pytest
 from langchain_core.language_models import GenericFakeChatModel
@@ -149,6 +151,23 @@ async def test_several_interrupts_in_one_node_and_in_parallel_nodes(ran):
     assert done.result == {"log": [["Ada", 0, True], "free", False]}
     assert [question for node, question in done.questions if node == "form"] == ["name?", {"ask": "age?"}, "sure?"]
     assert (len(done.questions), ran) == (4, {"free": 1})
+
+
+async def test_an_approval_does_not_cover_another_question_that_the_node_computes_when_it_runs_again():
+    def paying(*quotes):
+        left = iter(quotes)
+
+        def pay(state):
+            cents = next(left)
+            return {"log": [interrupt({"cents": cents, "at": datetime.now(UTC), "id": uuid4()}) and cents]}
+
+        return chain(pay)
+
+    done = await run(paying(500, 900, 900), answers=[True, True])
+    assert ([question["cents"] for _, question in done.questions], done.result) == ([500, 900], {"log": [900]})
+    assert (await run(paying(500, 900), answers=[False])).result == {"log": [False]}
+    with pytest.raises(TerminalError, match="another question after each of 3 answers"):
+        await run(paying(1, 2, 3, 4), answers=[True] * 3)
 
 
 async def test_an_answer_that_does_not_fit_the_schema_is_asked_for_again():

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -393,6 +394,23 @@ async def test_a_function_that_turns_results_into_the_output_is_a_step(server):
     server.replies["go"] = [calling(("book", "Rome"))]
     done = await ask(server.agent(tools=[booking([])], tool_use_behavior=finish, output_type=Reason))
     assert (done.result, done.steps, ran) == (Reason(city="Rome"), ["model", "book", "finish"], ["booked Rome"])
+
+
+@pytest.mark.parametrize("is_tripped", [False, True])
+async def test_tools_wait_for_an_input_guardrail_that_is_retried(is_tripped, server):
+    events = []
+
+    @agents.input_guardrail
+    async def check(context, agent, text):
+        events.append("check")
+        if len(events) == 1:
+            raise RetryableError("down", retry_after="1h")
+        return GuardrailFunctionOutput(None, is_tripped)
+
+    server.replies["go"] = [calling(("book", "Rome"))]
+    with pytest.raises(TerminalError, match="tripwire") if is_tripped else nullcontext():
+        await ask(server.agent(tools=[booking(events)], input_guardrails=[check]))
+    assert events == ["check", "check"] + ["Rome"] * (not is_tripped)
 
 
 async def test_a_parallel_guardrail_stops_the_run(server):

@@ -4,7 +4,7 @@ import asyncio
 import json
 import threading
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -23,7 +23,7 @@ from pydantic_ai import (
     Tool,
     UsageLimits,
 )
-from pydantic_ai.capabilities import HandleDeferredToolCalls, ModelFallback, Toolset
+from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, ModelFallback, Toolset
 from pydantic_ai.exceptions import ModelAuthenticationError, ModelHTTPError, ModelRateLimitError, UsageLimitExceeded
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import PartStartEvent
@@ -184,6 +184,25 @@ async def test_a_tool_that_fails_is_retried_and_one_that_asks_for_a_retry_reache
     answer = await result_of(asking(durable(Agent(model, tools=[weather]))))
     assert "Try Rome." in answer
     assert answer.endswith("| sunny")
+
+
+async def test_a_hook_cannot_repeat_a_failed_call_of_an_at_most_once_tool(provider):
+    ran = []
+
+    class Retry(AbstractCapability):
+        async def wrap_tool_execute(self, ctx, *, args, handler, **_):
+            with suppress(TerminalError):
+                return await handler(args)
+            return await handler(args)
+
+    def pay() -> str:
+        ran.append("pay")
+        raise ConnectionError
+
+    agent = Agent(provider.calling([("pay", {})]), tools=[pay], capabilities=[Retry()])
+    with pytest.raises(TerminalError, match="tried to repeat a call of pay"):
+        await result_of(asking(durable(agent, tools={"pay": {"at_most_once": True}})))
+    assert ran == ["pay"]
 
 
 # ---------------------------------------------------------------- streaming entry points

@@ -1,7 +1,8 @@
 """The record of what a step has changed in an object of the handler, and how the handler applies it.
 
 A record is a list: a random id, followed by each `Change`. It is empty if nothing has changed. Journals contain it; in
-those of earlier releases a number takes the place of the id.
+those of earlier releases a number takes the place of the id. If its values have aliases, the first change is
+``["aliases", [], targets]``.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, TypeAlias
 from pydantic import BaseModel
 
 from holdfast import TerminalError
+from holdfast.agents._aliases import resolved
 from holdfast.agents._data import member, remove, store
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 
@@ -73,19 +75,25 @@ def apply_changes(root: Any, changes: Changes, name: str, step: str) -> None:
     Raises TerminalError if the handler has removed a part."""
     if not changes or _APPLIED.has(root, changes[0]):
         return
-    touched = [root]
-    for change in changes[1:]:
-        try:
-            if not _passes_applied_part(root, change, changes[0]):
-                touched += _parts_on_path(root, change)
-                perform(target_of(root, change), change)
-        except (LookupError, TypeError, AttributeError) as error:
-            place = ".".join(map(str, [name, *change[1]]))
-            raise TerminalError(
-                f"{step} changed {place}, which the handler has removed or replaced", code=FRAMEWORK_ERROR_CODE
-            ) from error
-    if isinstance(changes[0], str):
-        _APPLIED.add(touched, changes[0])
+    record, *due = changes
+    targets = due.pop(0)[2] if due[0][0] == "aliases" else None
+    touched, change = [root], due[0]
+    try:
+        if isinstance(record, str):
+            due = [change for each in due if not _passes_applied_part(root, change := each, record)]
+        if targets is not None:
+            values = resolved(root, targets, [each[2] for each in due])
+            due = [[operation, path, value] for (operation, path, _), value in zip(due, values, strict=True)]
+        for change in due:
+            touched += _parts_on_path(root, change)
+            perform(target_of(root, change), change)
+    except (LookupError, TypeError, AttributeError) as error:
+        place = ".".join(map(str, [name, *change[1]]))
+        raise TerminalError(
+            f"{step} changed {place}, which the handler has removed or replaced", code=FRAMEWORK_ERROR_CODE
+        ) from error
+    if isinstance(record, str):
+        _APPLIED.add(touched, record)
 
 
 def _parts_on_path(root: Any, change: Change) -> Iterator[Any]:

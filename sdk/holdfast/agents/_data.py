@@ -41,9 +41,13 @@ def is_resource(value: object) -> bool:
     return any(hasattr(type(value), name) for name in _RESOURCE_METHODS)
 
 
-@lru_cache(maxsize=CLASSES_MAX)
 def is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
     """Return whether the instances of a class are parts or tuples. Those of the classes in ``opaque`` never are."""
+    return _is_data(kind, opaque)
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
     if issubclass(kind, opaque) or (issubclass(kind, tuple) and kind is not tuple):
         return False
     return dataclasses.is_dataclass(kind) or issubclass(kind, _CONTAINERS)
@@ -53,7 +57,7 @@ def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
     """Return the values that are parts, and the parts in those that are tuples."""
     found: list[Any] = []
     level = list(values)
-    while kinds := {kind for kind in set(map(type, level)) if is_data(kind, opaque)}:
+    while kinds := {kind for kind in set(map(type, level)) if _is_data(kind, opaque)}:
         found += [each for each in level if type(each) in kinds and type(each) is not tuple]
         level = list(chain.from_iterable(each for each in level if type(each) is tuple)) if tuple in kinds else []
     return found
@@ -149,6 +153,10 @@ def content_of(part: Any) -> Any:
     return _shape(type(part))(_views([part])[0])
 
 
+def shallow_copy(part: Any) -> Any:
+    return _shallow_copies([part])[0]
+
+
 def values_in(content: Any) -> Iterable[Any]:
     return _values([content])
 
@@ -170,8 +178,8 @@ def store(owner: Any, key: Any, value: Any) -> None:
 
 def remove(owner: Any, key: Any) -> None:
     """Delete an item or attribute, if it exists."""
-    if isinstance(owner, dict):
-        cast("dict[Any, Any]", owner).pop(key, None)
+    if issubclass(owner.__class__, dict):
+        owner.pop(key, None)
     elif key in _views([owner])[0]:
         (delattr if isinstance(owner, BaseModel) and key not in vars(owner) else object.__delattr__)(owner, key)
 
@@ -201,8 +209,7 @@ def _are_same(views: list[Any], contents: list[Any]) -> bool:
     if type(contents[0]) is set:
         return views == contents
     try:
-        is_aligned = list(map(len, views)) == list(map(len, contents))
-        return is_aligned and all(map(is_, _values(views), _values(contents))) and views == contents
+        return all(map(is_, _values(views), _values(contents))) and views == contents
     except (RuntimeError, TypeError, ValueError):  # A thread is changing a dict, or renamed keys have odd values.
         return False
 
@@ -215,7 +222,7 @@ def _values(views: list[Any]) -> Iterable[Any]:
 
 def _views(parts: list[Any]) -> list[Any]:
     """Return a list, dict or set for each of some parts of one class. It may be the part itself."""
-    read = _reader(type(parts[0]))
+    read = _reader(parts[0].__class__)
     return parts if read is None else list(map(read, parts))
 
 

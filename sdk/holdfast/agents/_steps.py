@@ -21,6 +21,7 @@ from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, 
 from holdfast._handler.steps.reporting import running_step
 from holdfast.adapters import began_on_earlier_sdk, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
@@ -73,6 +74,7 @@ class AgentSteps:
         """Whether the adapter should request the model's answers as streams."""
         self.counts_tokens = options.get("token_limit") is not None
         self._approver = options.get("approve") or approver or APPROVER.get()
+        self._spent: set[str] = set()  # the identities of the at-most-once calls that have failed
         self._turn_approver = approver or APPROVER.get()
 
     async def model(
@@ -171,7 +173,14 @@ class AgentSteps:
         options = cast("StepOptions", own | tool_options(self.options, tool))
         if not options.get("at_most_once"):
             options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
-        return await self.ctx.step(**options)(run)
+            return await self.ctx.step(**options)(run)
+        if identity in self._spent and not began_on_earlier_sdk():
+            raise repetition_refused(name)
+        try:
+            return await self.ctx.step(**options)(run)
+        except TerminalError:
+            self._spent.add(identity)
+            raise
 
     @contextmanager
     def delegating(self, identity: str) -> Generator[None]:
@@ -224,6 +233,13 @@ class AgentSteps:
             return await (request_approval(self.ctx, request) if self._approver is None else self._approver(request))
         finally:
             ASKING_AGENT.reset(token)
+
+
+def repetition_refused(tool: str) -> TerminalError:
+    message = (
+        f"a hook or middleware tried to repeat a call of {tool}, which runs at most once and may have had its effect"
+    )
+    return TerminalError(message, code=FRAMEWORK_ERROR_CODE)
 
 
 def call_identity(call_id: str, tool: str, arguments: Any) -> str:

@@ -9,6 +9,9 @@
 
 A *writer* is any object that stands for one execution of a step. The *committed* content of a part is what the
 handler's part will hold once it has applied all records so far, so the paths in a record refer to that content.
+
+If parallel steps set the same number, each counts with its difference. So ``balance -= 30`` can be undone, or left out
+of another step's record, although that step has subtracted from the result.
 """
 
 from __future__ import annotations
@@ -18,12 +21,15 @@ from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cached_property
+from operator import is_
 from typing import Any
 
 from pydantic import Secret, SecretBytes, SecretStr
 
 from holdfast import InvalidValue
+from holdfast.agents._aliases import AliasWriter, occurrences
 from holdfast.agents._changes import Change, Changes, differences, perform, target_of
 from holdfast.agents._data import (
     Copier,
@@ -38,6 +44,8 @@ from holdfast.agents._data import (
 )
 from holdfast.agents._values import encode
 
+_NUMBERS = (int, float, Decimal)
+
 
 @dataclass(eq=False, slots=True)
 class _Edit:
@@ -45,12 +53,16 @@ class _Edit:
     change: Change
     writers: set[object]
     """Those that may have made it. The first of them that commits records it."""
+    previous: Any = None
+    """The number that it has replaced with another number, or None."""
     is_committed: bool = False
 
     def replaces(self, earlier: _Edit) -> bool:
         if earlier.part is not self.part or self.change[0] in ("extend", "members"):
             return False
-        return self.change[0] == "replace" or self.change[1] == earlier.change[1]
+        if self.previous is not None and earlier.previous is not None:
+            return False
+        return bool(self.change[0] == "replace" or self.change[1] == earlier.change[1])
 
 
 class WorkingCopy:
@@ -101,8 +113,11 @@ class WorkingCopy:
                     self._watch(list(values_in(after)), adding)
                 else:
                     self._committed.setdefault(id(part), (part, before.copy()))
-                    for change in differences(before, after):
-                        self._pending.append(edit := _Edit(part, change, set(writers)))
+                    found = list(differences(before, after))
+                    if type(after) is list and found and found[0][0] == "set" and self._is_ahead(part):
+                        found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
+                    for change in found:
+                        self._pending.append(edit := _Edit(part, change, set(writers), _previous(before, change)))
                         self._watch(change[2] if change[0] in ("extend", "replace") else [change[2]], edit)
                 snapshot.update(part, after)
 
@@ -111,21 +126,29 @@ class WorkingCopy:
         own = [edit for edit in self._pending if writer in edit.writers]
         if not own:
             return []
-        paths = self._paths({id(edit.part) for edit in own})
+        values = [edit.change[2] for edit in own]
+        counts = occurrences(values, self._opaque, self._is_held)
+        paths = self._paths({id(edit.part) for edit in own}.union(filter(self._is_held, counts)))
+        aliases = AliasWriter(counts, paths, self._opaque)
         # Inner parts come first, because a change of an outer one may move them.
         placed = sorted((edit for edit in own if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
-        changes: list[Change] = []
-        for edit in placed:
-            operation, key, value = edit.change
-            change = [operation, [*paths[id(edit.part)], *key], value]
-            if self._is_recorded(edit):
-                changes.append(change)
-            else:
-                with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
-                    perform(target_of(self._original, change), change)
+        written = {edit: aliases.write(edit.change[2]) for edit in placed}
+        recorded = {edit for edit in placed if self._is_recorded(edit, written[edit])}
         for edit in own:
             edit.is_committed = True
-            self._perform(self._committed[id(edit.part)][1], edit)
+            content = self._committed[id(edit.part)][1]
+            self._perform(content, edit)
+            if edit.previous is not None:
+                written[edit] = content[edit.change[1][0]]
+        changes: list[Change] = [["aliases", [], aliases.targets]] if aliases.targets and recorded else []
+        for edit in placed:
+            operation, key, value = edit.change
+            path = [*paths[id(edit.part)], *key]
+            if edit in recorded:
+                changes.append([operation, path, written[edit]])
+            else:
+                with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
+                    perform(target_of(self._original, [operation, path, value]), [operation, path, value])
         later: list[_Edit] = []
         for edit in reversed(self._pending[:]):
             if edit.is_committed:
@@ -168,12 +191,22 @@ class WorkingCopy:
             self._added.add(batch)
             self._adding_edits.update(dict.fromkeys(map(id, batch.parts), edit))
 
+    def _is_ahead(self, part: Any) -> bool:
+        """Return whether a list differs from its committed content."""
+        committed, now = self._committed[id(part)][1], self._snapshot_of(part).contents[id(part)]
+        return len(committed) != len(now) or not all(map(is_, committed, now))
+
+    def _is_held(self, key: int) -> bool:
+        """Return whether the part with this id is, or has been, in the committed contents."""
+        return key in self._twins.contents or (key in self._adding_edits and self._adding_edits[key].is_committed)
+
     @staticmethod
     def _perform(content: Any, edit: _Edit) -> None:
         operation, key, value = edit.change
-        if operation == "set" and type(content) is list and key[0] >= len(content):
-            edit.change = ["extend", [], [value]]  # It replaces an item that a failed step has appended.
-        perform(content, edit.change)
+        if edit.previous is not None and type(now := content.get(key[0], 0)) in _NUMBERS and now != edit.previous:
+            with suppress(TypeError):  # A Decimal and a float can't be added.
+                value = now + (value - edit.previous)
+        perform(content, [operation, key, value])
 
     def _paths(self, wanted: set[int]) -> dict[int, list[Any]]:
         """Return the path to each of these parts that the committed contents still hold."""
@@ -192,11 +225,11 @@ class WorkingCopy:
                     waiting.append(each)
         return paths
 
-    def _is_recorded(self, edit: _Edit) -> bool:
+    def _is_recorded(self, edit: _Edit, written: Any) -> bool:
         """Return False for a secret, a client or a cached value, which stay in the process. Raises InvalidValue."""
         operation, key, value = edit.change
         try:
-            encode(value)
+            encode(written)
         except InvalidValue:
             owner: Any = edit.part.__class__
             is_cache = operation == "set" and isinstance(getattr(owner, str(key[0]), None), cached_property)
@@ -205,3 +238,9 @@ class WorkingCopy:
                 return False
             raise
         return True
+
+
+def _previous(before: Any, change: Change) -> Any:
+    operation, key, value = change
+    is_number = operation == "set" and type(before) is dict and type(value) in _NUMBERS
+    return before.get(key[0], 0) if is_number and type(before.get(key[0], 0)) in _NUMBERS else None

@@ -4,7 +4,7 @@ The function gets a config of its own, through which nothing reaches the handler
 collected in an outcome, which is the step's result. The outcome is a dict with these keys, each omitted if empty:
 
 * ``result``, or ``command`` for the parent graph, or ``interrupts``, or an ``invalid`` answer's id and problem;
-* ``nested``: the checkpoints of nested graphs, with the last two;
+* with the last two, ``nested``: the checkpoints of nested graphs, and ``code``: the fingerprint of a tool;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
 """
@@ -18,11 +18,14 @@ from __future__ import annotations
 import asyncio
 import copy
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass, is_dataclass
+from functools import partial
 from typing import Any, cast
 
 from langchain_core.exceptions import ModelError, OutputParserException
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.config import get_config
@@ -35,10 +38,11 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
 from holdfast.agents._shared import Draft, Loan
+from holdfast.agents._steps import repetition_refused
 from holdfast.agents._values import encode
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
-from holdfast.agents.langgraph._interrupts import Answers
+from holdfast.agents.langgraph._interrupts import REFUSED_CODE, Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
 from holdfast.agents.langgraph._options import NodePolicy
 
@@ -46,6 +50,19 @@ Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
 """What a step executes: a function of the input and the config."""
 
 _START_TASK = "__holdfast_start_task"
+_TOOL_GUARD: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_tool_guard", default=None)
+
+
+class _Stopped(BaseException):
+    """Carries a TerminalError past middleware, which would catch it and try again."""
+
+
+@dataclass(frozen=True)
+class ToolCall:
+    id: str
+    code: str
+    """The fingerprint of the tool."""
+    is_at_most_once: bool
 
 
 @dataclass
@@ -67,6 +84,9 @@ class Work:
     records_custom: bool
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
+    tool_call: ToolCall | None = None
+    asking_code: str = ""
+    """The fingerprint of the tool at the latest interrupt."""
 
     async def execute(self) -> bytes:
         """Call the function, and return the encoded outcome."""
@@ -89,7 +109,7 @@ class Work:
                 outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
                 outcome["state"] = state.commit()
             else:
-                outcome["nested"] = nested.dump()
+                outcome |= {"nested": nested.dump(), "code": self.tool_call and self.tool_call.code}
             outcome["custom"] = custom
             return encode({key: value for key, value in outcome.items() if key == "result" or value})
         except InvalidValue as error:
@@ -98,8 +118,16 @@ class Work:
             edits.undo()
 
     async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
+        call = self.tool_call
+        if call is not None and self.asking_code not in ("", call.code) and self.answers.unread_objections():
+            # Changed code may no longer ask, and would then do what was refused.
+            text = "The call was not run, because its request for approval was refused."
+            return {"result": ToolMessage(text, tool_call_id=call.id, name=self.name, status="error", id=self.task_id)}
+        _TOOL_GUARD.set(partial(self._check_execution, itertools.count()))
         try:
             result = await self.function(state, config)
+        except _Stopped as stopped:
+            raise stopped.args[0] from None
         except ParentCommand as bubble:
             return {"command": bubble.args[0]}
         except GraphInterrupt as bubble:
@@ -112,8 +140,20 @@ class Work:
             if self._is_terminal(error):
                 raise as_terminal(error, status_of(error) or FRAMEWORK_ERROR_CODE) from error
             raise
+        if self.answers.unread_objections():
+            raise self._objection_ignored()
         name_result(result)
         return {"result": result}
+
+    def _check_execution(self, executions: Iterator[int]) -> None:
+        if next(executions) and self.tool_call is not None and self.tool_call.is_at_most_once:
+            raise _Stopped(repetition_refused(self.name))
+        if self.answers.has_unread_review():
+            raise _Stopped(self._objection_ignored())
+
+    def _objection_ignored(self) -> TerminalError:
+        message = f"a request of {self.name} was refused or edited, but its code no longer asks, and would ignore that"
+        return TerminalError(message, code=REFUSED_CODE)
 
     def _is_terminal(self, error: Exception) -> bool:
         if isinstance(error, TerminalError | RetryableError | UsageError | InvalidValue):
@@ -176,6 +216,12 @@ async def _run_task(_: bool, config: RunnableConfig) -> Any:
 
 
 _task_graph = cast("Any", entrypoint()(_run_task))
+
+
+def guard_tool() -> None:
+    """Call this before middleware executes a tool. It ends the step if the tool must not run."""
+    if (guard := _TOOL_GUARD.get()) is not None:
+        guard()
 
 
 def breakpoints_refused(graph: str, kind: type[Exception]) -> Exception:

@@ -24,7 +24,8 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context
 from holdfast.agents.langgraph._entrypoint import Entrypoint
-from holdfast.agents.langgraph._execution import Function, breakpoints_refused
+from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_tool
+from holdfast.agents.langgraph._fingerprint import fingerprint
 from holdfast.agents.langgraph._messages import name_input, name_updates
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import node_tasks, run_of
@@ -132,6 +133,8 @@ def _entrypoint(name: str, body: Runnable[Any, Any], policy: NodePolicy) -> Func
 
 
 def _tool_calls(name: str, node: ToolNode, policy: NodePolicy) -> Callable[[Any, RunnableConfig], Awaitable[Any]]:
+    codes = {key: fingerprint(tool) for key, tool in node.tools_by_name.items()}
+
     async def run_call(runner: private.ToolCallRunner, call: Any, runtime: Any) -> Any:
         def execute(state: Any, config: RunnableConfig) -> Awaitable[Any]:
             own = config.get("configurable", {})[private.RUNTIME]
@@ -140,6 +143,7 @@ def _tool_calls(name: str, node: ToolNode, policy: NodePolicy) -> Callable[[Any,
 
         # The model chooses the name, and an invented one may not be valid for a step.
         step = call["name"] if call["name"] in node.tools_by_name or str(call["name"]).isidentifier() else name
-        return await run_of(runtime.config).tool(step, call, execute, runtime.state, runtime.config, policy)
+        code = codes.get(call["name"], "")
+        return await run_of(runtime.config).tool(step, call, code, execute, runtime.state, runtime.config, policy)
 
-    return private.with_tool_calls(node, run_call).ainvoke
+    return private.with_tool_calls(private.with_tool_guard(node, guard_tool), run_call).ainvoke

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import sys
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, cast
@@ -30,6 +31,7 @@ from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
 from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
 from langgraph.types import _interrupt_id as interrupt_id
+from langgraph.types import interrupt
 
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
@@ -60,6 +62,8 @@ def check_names() -> None:
     require_use(Pregel.astream, "CONFIG_KEY_RUNNER_SUBMIT")
     require_use(PregelNode.__init__, "bound", "writers", "retry_policy", "timeout", "error_handler_node")
     require_use(ToolNode._afunc, "_arun_one")
+    require_use(ToolNode._arun_one, "_execute_tool_async", "_execute_tool_sync")
+    require_call(interrupt, value=None)
     require_call(ToolNode._arun_one, ToolNode, "call", "input type", "runtime")
     require_use(ToolNode.__init__, "_wrap_tool_call", "_awrap_tool_call")
     require_use(RunnableCallable.__init__, "func", "afunc", "kwargs")
@@ -115,6 +119,30 @@ def with_updates(writer: Any, edit: Callable[[list[tuple[str, Any]]], None]) -> 
         return writes
 
     return ChannelWrite((entry._replace(mapper=updates), *writer.writes[1:]), tags=writer.tags)
+
+
+def asked_question() -> Any:
+    """In ``next_answer``: return the value that was passed to ``interrupt``."""
+    frame = sys._getframe(1)
+    while frame.f_code is not interrupt.__code__ and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_locals.get("value")
+
+
+def with_tool_guard(node: ToolNode, guard: Callable[[], None]) -> ToolNode:
+    """Return a copy of the node that calls ``guard`` whenever its middleware is about to execute a tool."""
+    twin = cast("Any", copy.copy(node))
+
+    def guarded(execute: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            guard()
+            return execute(*args, **kwargs)
+
+        return call
+
+    twin._execute_tool_async = guarded(node._execute_tool_async)
+    twin._execute_tool_sync = guarded(node._execute_tool_sync)
+    return cast("ToolNode", twin)
 
 
 def with_tool_calls(node: ToolNode, run: Callable[[ToolCallRunner, Any, Any], Awaitable[Any]]) -> ToolNode:

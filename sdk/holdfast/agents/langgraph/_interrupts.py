@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any, cast
 
@@ -11,11 +14,20 @@ from langgraph.types import Interrupt
 from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError
+from holdfast.adapters import began_on_earlier_sdk, is_in_step
+from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import ApprovalRequest, Decision
-from holdfast.agents.langgraph._internals import SCRATCHPAD, interrupt_id
+from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
+from holdfast.agents.langgraph._internals import SCRATCHPAD, asked_question, interrupt_id
 
 REFUSED_CODE = 403
+REQUESTS_MAX = 3
+"""Most questions that one ``interrupt`` may ask, if it asks another one whenever it runs again."""
+_VOLATILE = re.compile(
+    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d+|[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f-]{21}| at 0x[0-9a-f]+"
+)
+"""Readings of the clock, random UUIDs and memory addresses, which differ in each execution."""
 _DECISION_TYPES = ("approve", "edit", "reject", "respond")
 
 
@@ -28,6 +40,7 @@ class Answers:
         self._call = call
         self._name = name
         self._questions: dict[str, Any] = {}  # by the id of the interrupt
+        self._asked: Counter[str] = Counter()
         self._values: dict[str, Any] = {}
         self._given: dict[str, tuple[list[Any], int]] = {}  # the accepted answers of the asking task, and their number
 
@@ -36,9 +49,31 @@ class Answers:
         configurable = get_config().get("configurable", {})
         accepted: list[Any] = configurable[SCRATCHPAD].resume
         interrupt = interrupt_id(configurable["checkpoint_ns"], len(accepted))
-        if interrupt in self._values:
-            self._given[interrupt] = accepted, len(accepted)
-        return self._values.get(interrupt)
+        if interrupt not in self._values:
+            return None
+        if not self._is_answered(interrupt, _json(asked_question())):
+            return None
+        self._given[interrupt] = accepted, len(accepted)
+        return self._values[interrupt]
+
+    def _is_answered(self, interrupt: str, question: Any) -> bool:
+        """Return whether the answer applies to the question as it is now. The code may have computed another one."""
+        asked = self._questions[interrupt]
+        if calls := _reviewed_calls(asked):
+            return calls == _reviewed_calls(question)
+        if self._values[interrupt] is False or (began_on_earlier_sdk() and not is_in_step()):
+            return True
+        return _gist(asked) == _gist(question)
+
+    def unread_objections(self) -> list[Any]:
+        """Return the questions of the step itself whose refusal or edit it has not asked for again."""
+        own = [interrupt_id(STEP_NAMESPACE, number) for number in range(len(self._values))]
+        unread = [key for key in own if key in self._values and key not in self._given]
+        return [self._questions[key] for key in unread if _is_objection(self._values[key])]
+
+    def has_unread_review(self) -> bool:
+        """Return whether one of the `unread_objections` is meant for LangChain's middleware."""
+        return any(map(_reviewed_calls, self.unread_objections()))
 
     def invalid_answer(self) -> str:
         """Return the id of the interrupt that has not accepted its answer, among any that run in parallel."""
@@ -46,8 +81,16 @@ class Answers:
 
     async def ask(self, interrupts: Iterable[Interrupt]) -> None:
         """Wait for the answers to interrupts, which are all pending at the same time."""
-        questions = {each.id: to_jsonable_python(each.value, serialize_unknown=True) for each in interrupts}
+        questions = {each.id: _json(each.value) for each in interrupts}
+        self._asked.update(questions.keys())
+        if any(self._asked[key] > REQUESTS_MAX for key in questions):
+            raise TerminalError(
+                f"{self._name} has asked another question after each of {REQUESTS_MAX} answers, so none approves what "
+                "it would do: compute the question in an earlier node or task, which does not run again",
+                code=FRAMEWORK_ERROR_CODE,
+            )
         self._questions |= questions
+        self._given.clear()
         self._values |= zip(questions, await asyncio.gather(*map(self._answer, questions.values())), strict=True)
 
     async def ask_again(self, interrupt: str, problem: str) -> None:
@@ -83,6 +126,35 @@ class Answers:
                 "the request for %s is repeated, because the answer is not a complete decision of a type in %s",
                 action["name"], list(allowed or _DECISION_TYPES),
             )  # fmt: skip
+
+
+def _json(question: Any) -> Any:
+    return to_jsonable_python(question, serialize_unknown=True)
+
+
+def _gist(question: Any) -> str:
+    return _VOLATILE.sub("", json.dumps(question, sort_keys=True))
+
+
+def _reviewed_calls(question: Any) -> list[Any]:
+    """Return the names and arguments in a request of the middleware; none for any other question."""
+    match question:
+        case {"action_requests": [*_], "review_configs": [*_]}:
+            return [(action["name"], action["args"]) for action in question["action_requests"]]
+        case {"type": "tool_approval", "name": str(), "args": _}:
+            return [(question["name"], question["args"])]
+        case _:
+            return []
+
+
+def _is_objection(answer: Any) -> bool:
+    match answer:
+        case False | {"type": "reject" | "edit" | "respond"}:
+            return True
+        case {"decisions": [*_]}:
+            return any(map(_is_objection, answer["decisions"]))
+        case _:
+            return False
 
 
 def _middleware_decision(decision: Decision) -> dict[str, Any] | None:

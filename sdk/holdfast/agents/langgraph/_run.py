@@ -25,13 +25,13 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._failures import FailureLatch
-from holdfast.agents._options import AgentOptions, is_handler_code
+from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._values import decode
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
-from holdfast.agents.langgraph._execution import Function, Work
+from holdfast.agents.langgraph._execution import Function, ToolCall, Work
 from holdfast.agents.langgraph._interrupts import Answers
 from holdfast.agents.langgraph._messages import apply_edits
 from holdfast.agents.langgraph._options import GraphOptions, NodePolicy
@@ -72,9 +72,16 @@ class GraphRun:
         )
 
     async def tool(
-        self, name: str, call: Any, function: Function, state: Any, config: RunnableConfig, policy: NodePolicy
+        self,
+        name: str,
+        call: Any,
+        code: str,
+        function: Function,
+        state: Any,
+        config: RunnableConfig,
+        policy: NodePolicy,
     ) -> Any:
-        """Run a tool call as a step."""
+        """Run a tool call as a step. ``code`` is the fingerprint of the tool."""
         own = policy.step_options(self._options.get("tool_retry"))
         steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
         call_id = call["id"] or ""
@@ -83,6 +90,7 @@ class GraphRun:
             async with steps.tool_items(name, call_id, call["args"]):
                 return await self._delegate(name, identity, function, state, config)
         work = self._work(name, identity, function, state, config, policy, observer=None)
+        work.tool_call = ToolCall(call_id, code, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
             return await self._complete(work, state, start)
@@ -150,7 +158,7 @@ class GraphRun:
                 outcome: dict[str, Any] = decode(await start_step())
                 for item in outcome.get("custom", ()):
                     configurable[private.RUNTIME].stream_writer(item)
-                work.nested = outcome.get("nested", b"")
+                work.nested, work.asking_code = outcome.get("nested", b""), outcome.get("code", "")
                 if "interrupts" in outcome:
                     await work.answers.ask(outcome["interrupts"])
                 elif "invalid" in outcome:

@@ -22,6 +22,8 @@ Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
 
 IS_IN_TOOL: ContextVar[bool] = ContextVar("holdfast_is_in_agent_tool", default=False)
 """Whether the running agent is another agent's tool. Its text is then a tool's result, and is not emitted."""
+INPUT_CHECKS: ContextVar[list[asyncio.Future[Exception | None]]] = ContextVar("holdfast_input_checks")
+"""For each input guardrail of the running agent, the error with which it ends the run, or None if it has passed."""
 
 
 class AgentRun:

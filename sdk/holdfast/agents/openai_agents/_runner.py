@@ -16,7 +16,7 @@ from holdfast.agents._errors import terminal_errors
 from holdfast.agents._turn import ApprovalRequest
 from holdfast.agents.openai_agents._agents import AgentCopies
 from holdfast.agents.openai_agents._internals import AgentRunner, get_default_agent_runner, set_default_agent_runner
-from holdfast.agents.openai_agents._run import AgentRun
+from holdfast.agents.openai_agents._run import INPUT_CHECKS, AgentRun
 from holdfast.agents.openai_agents._session import StepSession
 from holdfast.agents.openai_agents._tools import json_arguments
 from holdfast.errors import Suspended
@@ -88,7 +88,7 @@ class DurableRunner:
     @contextmanager
     def running(self) -> Generator[None]:
         """Run code of the SDK, whose tasks inherit these settings."""
-        token = _ACTIVE.set(self)
+        token, checks = _ACTIVE.set(self), INPUT_CHECKS.set([])
         try:
             with inline_executor(), terminal_errors(AgentsException):
                 try:
@@ -99,6 +99,7 @@ class DurableRunner:
                 self._run.failures.check()
         finally:
             _ACTIVE.reset(token)
+            INPUT_CHECKS.reset(checks)
 
     def _prepare(self, agent: Agent[Any], input: Any, options: dict[str, Any]) -> tuple[Agent[Any], dict[str, Any]]:
         with self._run.failures.watching():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import json
 from dataclasses import replace
@@ -14,9 +15,10 @@ from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
-from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun, call_function
+from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
 
 Guardrail = TypeVar("Guardrail")
 
@@ -68,7 +70,26 @@ def step_guardrail(guardrail: Guardrail, run: AgentRun) -> Guardrail:
 
         return await run.call(name, wrapper, execute, partial(run.steps.model, name))
 
-    return cast("Guardrail", replace(original, guardrail_function=check, name=name))
+    async def check_input(wrapper: Any, agent: Any, value: Any) -> Any:
+        INPUT_CHECKS.get().append(verdict := asyncio.get_running_loop().create_future())
+        try:
+            output = await check(wrapper, agent, value)
+        except Exception as error:
+            verdict.set_result(error)
+            raise
+        tripped = agents.InputGuardrailTripwireTriggered(agents.InputGuardrailResult(original, output))
+        verdict.set_result(tripped if output.tripwire_triggered else None)
+        return output
+
+    is_awaited = isinstance(guardrail, agents.InputGuardrail) and not began_on_earlier_sdk()
+    return cast("Guardrail", replace(original, guardrail_function=check_input if is_awaited else check, name=name))
+
+
+async def _await_input_checks() -> None:
+    """Hold a tool back until the input guardrails have passed. The model may answer while one of them is retried."""
+    for verdict in INPUT_CHECKS.get():
+        if (error := verdict.result() if verdict.done() else await asyncio.shield(verdict)) is not None:
+            raise error
 
 
 def step_behavior(decide: Any, run: AgentRun) -> Any:
@@ -102,6 +123,7 @@ def json_arguments(arguments: str | None) -> Any:
 
 
 async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
+    await _await_input_checks()
     has_policy = tool_options(run.steps.options, tool.name).get("retry") is not None
 
     def is_raised(error: Exception) -> bool:
@@ -122,6 +144,7 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
 
 async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
     """Invoke an agent that is used as a tool, or a tool that runs agents. Those have steps of their own."""
+    await _await_input_checks()
     token, shown = IS_IN_TOOL.set(True), json_arguments(arguments)
     try:
         async with run.steps.tool_items(tool.name, context.tool_call_id, shown):
@@ -143,6 +166,10 @@ def _ends_run(error: Exception) -> bool:
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
     async def invoke(context: ToolContext[Any], text: str) -> Any:
+        await _await_input_checks()
+        if is_handler_code(run.steps.options, tool.name):
+            with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
+                return await call_function(tool.on_invoke_tool, context, text)
         start = partial(run.steps.tool, tool.name, context.tool_call_id, text)
         with run.failures.watching(TerminalError):
             return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)

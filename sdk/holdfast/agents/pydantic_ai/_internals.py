@@ -70,8 +70,13 @@ def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap) -
             changed["wrapped"] = inner
     elif hasattr(agent, "_output_validators"):
         found: list[Any] = []
+
+        def noting(function: Any) -> Any:
+            found.append(function)
+            return wrap(function)
+
         schema = original._prepare_output_schema(output_type)
-        schema = _rebuilt(schema, lambda each: found.append(each) or wrap(each), {})
+        schema = _rebuilt(schema, noting, {})
         if found or original._output_validators or output_type is not None:
             changed["_output_validators"] = [wrap(each) for each in original._output_validators]
             changed["_output_toolset"] = schema.toolset

@@ -1,0 +1,91 @@
+"""A graph's tool does not run against a refusal or an at-most-once option, whatever its code or middleware does."""
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
+from langchain_openai import ChatOpenAI
+from langgraph.types import interrupt
+from openai import AsyncOpenAI
+
+from holdfast import TerminalError
+from holdfast.agents.langgraph import durable
+from holdfast.agents.scripted import Reply
+from tests.agents.runs import complete, turn_model
+
+
+@pytest.fixture
+async def server():
+    with turn_model() as model:
+        async with AsyncOpenAI(base_url=model.url, api_key="none", max_retries=0) as client:
+            clients = {"root_async_client": client, "async_client": client.chat.completions}
+            model.chat, model.paid = ChatOpenAI(model="scripted", api_key="none", **clients), []
+            yield model
+
+
+def paying(server, mode, needs_approval):
+    """Return an agent that asks in its tool, or in the middleware with this ``interrupt_mode``."""
+
+    def pay(cents: int) -> str:
+        """Pay."""
+        if mode == "tool" and needs_approval(cents) and not interrupt(cents):
+            return "declined"
+        server.paid.append(cents)
+        return "paid"
+
+    rule = {
+        "allowed_decisions": ["approve", "reject"],
+        "when": lambda call: needs_approval(call.tool_call["args"]["cents"]),
+    }
+    options = {"interrupt_mode": mode} if mode == "per_call" else {}
+    middleware = [] if mode == "tool" else [HumanInTheLoopMiddleware({"pay": rule}, **options)]
+    return durable(create_agent(server.chat, [pay], middleware=middleware))
+
+
+def run_across_change(server, before, after, amounts, answer):
+    """Run ``before`` until it asks, and ``after`` from then on."""
+    agents = [before]
+    server.replies["go"] = [Reply(calls=[("pay", {"cents": cents}) for cents in amounts])]
+
+    async def body():
+        return (await agents[-1].ainvoke({"messages": [("user", "go")]}))["messages"][-1].text
+
+    return complete(body, lambda asked: agents.append(after) or answer(asked))
+
+
+async def test_a_tool_whose_code_has_changed_is_not_run_after_a_refusal(server):
+    before, same, after = (
+        paying(server, "tool", rule) for rule in [lambda c: c > 100, lambda c: c > 100, lambda c: c > 999]
+    )
+    assert "declined" in (await run_across_change(server, before, same, [500], lambda _: False)).result
+    assert "was not run" in (await run_across_change(server, before, after, [500], lambda _: False)).result
+    assert not server.paid
+    await run_across_change(server, before, after, [500], lambda _: True)
+    assert server.paid == [500]
+
+
+@pytest.mark.parametrize("mode", ["per_call", "batched"])
+async def test_a_refusal_holds_although_the_middleware_no_longer_asks(server, mode):
+    limits = [100]
+    agent = paying(server, mode, lambda cents: cents > limits[-1])
+    with pytest.raises(TerminalError, match="no longer asks"):
+        await run_across_change(server, agent, agent, [500], lambda _: limits.append(999) or False)
+    assert not server.paid
+
+
+async def test_an_approval_is_not_given_to_another_call(server):
+    before, after = (paying(server, "batched", rule) for rule in [lambda c: c == 5, lambda c: c == 500])
+    done = await run_across_change(server, before, after, [5, 500], lambda asked: asked.arguments["cents"] == 5)
+    assert (len(done.questions), server.paid) == (2, [5])
+
+
+async def test_middleware_cannot_repeat_an_at_most_once_tool(server):
+    def pay(cents: int) -> str:
+        """Pay."""
+        server.paid.append(cents)
+        raise ConnectionError
+
+    graph = create_agent(server.chat, [pay], middleware=[ToolRetryMiddleware(initial_delay=0)])
+    agent = durable(graph, tools={"pay": {"at_most_once": True}})
+    with pytest.raises(TerminalError, match="tried to repeat a call of pay"):
+        await run_across_change(server, agent, agent, [500], None)
+    assert server.paid == [500]

@@ -133,7 +133,8 @@ def checkout(number: int) -> Records:
     """A workflow with a random key: four steps of 1 kB, its status as state, and a call to one of 100 objects."""
     key = hashlib.md5(b"%d" % number, usedforsecurity=False).hexdigest()
     target = c.Target("checkout", "run", key, c.HandlerType.WORKFLOW_RUN)
-    invocation_id, order = invocation_id_of(target, None, b""), pb.Value(content=bytes(1_000))
+    invocation_id = invocation_id_of(target, None, b"")
+    order = pb.Value(content=hashlib.shake_128(key.encode()).hexdigest(500).encode())  # Zeros compress too well.
     stock = c.Target("inventory", "reserve", f"sku-{number % 100}", c.HandlerType.EXCLUSIVE)
     body = pb.InputCommandMessage(value=order).SerializeToString()
     yield (c.Invoke(invocation_id, target, body, completion_retention_ms=DAY_MS, journal_retention_ms=DAY_MS),)

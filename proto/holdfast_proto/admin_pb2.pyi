@@ -1536,6 +1536,7 @@ class InvocationDetail(_message.Message):
     AWAITING_FIELD_NUMBER: _builtins.int
     LOGS_FIELD_NUMBER: _builtins.int
     LOGS_CUT_FIELD_NUMBER: _builtins.int
+    OMITTED_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     output: _builtins.bytes
     """The result of a completed invocation. Empty if it is too large to be shown."""
     next_journal_from: _builtins.int
@@ -1544,6 +1545,8 @@ class InvocationDetail(_message.Message):
     """First page only. The traceback of the latest failure, or its end if it is long."""
     logs_cut: _builtins.bool
     """True if earlier lines were dropped."""
+    omitted_output_bytes: _builtins.int
+    """The size of a result that is too large to be shown; otherwise 0."""
     @_builtins.property
     def invocation(self) -> Global___Invocation: ...
     @_builtins.property
@@ -1572,10 +1575,11 @@ class InvocationDetail(_message.Message):
         awaiting: _abc.Iterable[Global___Awaited] | None = ...,
         logs: _abc.Iterable[Global___LogLine] | None = ...,
         logs_cut: _builtins.bool = ...,
+        omitted_output_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["invocation", b"invocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting", b"awaiting", "events", b"events", "invocation", b"invocation", "journal", b"journal", "logs", b"logs", "logs_cut", b"logs_cut", "next_journal_from", b"next_journal_from", "output", b"output", "stacktrace", b"stacktrace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting", b"awaiting", "events", b"events", "invocation", b"invocation", "journal", b"journal", "logs", b"logs", "logs_cut", b"logs_cut", "next_journal_from", b"next_journal_from", "omitted_output_bytes", b"omitted_output_bytes", "output", b"output", "stacktrace", b"stacktrace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -71,6 +71,7 @@ class JournalPage(TypedDict):
     awaiting: list[Awaited]
     stacktrace: str | None
     output: str | None
+    omitted_output_bytes: int
 
 
 class HistoryPoint(TypedDict):
@@ -131,6 +132,7 @@ async def get_journal(
         awaiting=[_awaited(item) for item in detail.awaiting],
         stacktrace=detail.stacktrace or None,
         output=detail.output.decode("utf-8", "replace") if detail.output else None,
+        omitted_output_bytes=detail.omitted_output_bytes,
     )
     return Reply(page)
 

@@ -196,6 +196,12 @@ def test_an_invocation_as_json_has_its_whole_journal(real: RealNode, key: str) -
     assert document["next_journal_from"] == 0
 
 
+def test_describe_gives_the_size_of_a_result_that_is_too_large_to_show(real: RealNode, tmp_path: Path) -> None:
+    (name := tmp_path / "name.json").write_text(f'"{"a" * 1_100_000}"')
+    invocation = real.json("call", "greeter/greet", f"@{name}")["invocation_id"]
+    assert "1,100,008 bytes, too large to show" in real.done("invocations", "describe", invocation)
+
+
 def test_a_long_journal_is_shown_whole(real: RealNode, key: str) -> None:
     invocation = real.json("call", f"counter/{key}/fill", "2500")["invocation_id"]
     journal = real.json("invocations", "describe", invocation)["journal"]

@@ -220,7 +220,10 @@ def invocation_detail(
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
         output = result_value(storage, row)
-        detail.output = output if len(output) <= OUTPUT_BYTES_MAX else b""
+        if len(output) <= OUTPUT_BYTES_MAX:
+            detail.output = output
+        else:
+            detail.omitted_output_bytes = len(output)
     if not request.journal_from:
         detail.events.extend(map(_event, events_of(storage, row.id)))
         detail.stacktrace = _stacktrace(storage, row)

@@ -159,6 +159,8 @@ def _result(detail: admin_pb2.InvocationDetail) -> str:
         return ""
     if item.failed:
         return f"failed with {item.failure.code}: {one_line(item.failure.message, RESULT_CHARACTERS_MAX)}"
+    if detail.omitted_output_bytes:
+        return f"{detail.omitted_output_bytes:,} bytes, too large to show; `holdfast invocations attach` prints it"
     return one_line(format_value(detail.output), RESULT_CHARACTERS_MAX)
 
 

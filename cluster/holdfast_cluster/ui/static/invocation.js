@@ -92,7 +92,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					row.completed_at &&
 						(row.completion_failure
 							? h("section", h("h2", "Failure"), h("pre.bad", row.completion_failure), journal.stacktrace && h("pre", trace(journal.stacktrace)))
-							: body("Result", journal.output)),
+							: body("Result", journal.omitted_output_bytes ? `${number(journal.omitted_output_bytes)} bytes, too large to show` : journal.output)),
 					callees.length > 0 && family(callees)
 				),
 				!seesPayloads() && hiddenPayloads("The input, the result, the log and the stream are"),

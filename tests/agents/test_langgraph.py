@@ -608,6 +608,21 @@ async def test_each_task_of_an_entrypoint_is_a_step(is_async, ran):
     assert ran == {"a": 2, "b": 2}
 
 
+async def test_a_replay_notices_that_the_calls_of_a_task_have_changed_places():
+    amounts = [5, 500]
+
+    @task
+    def pay(cents):
+        return cents
+
+    @entrypoint()
+    async def flow(_):
+        return [[await pay(cents) for cents in amounts], interrupt("done?")]
+
+    with pytest.raises(HandlerFailed, match="does not match the journal"):
+        await run(flow, True, answers=lambda _: amounts.reverse() or True)
+
+
 async def test_an_entrypoint_catches_a_declared_exception_of_a_task():
     @task
     def divide(number):

@@ -78,18 +78,26 @@ class AgentSteps:
         self._turn_approver = approver or APPROVER.get()
 
     async def model(
-        self, name: str, call: Call, *, raises: Raises = (), has_fallback: bool = False, prompt_characters: int = 0
+        self,
+        name: str,
+        call: Call,
+        *,
+        raises: Raises = (),
+        has_fallback: bool = False,
+        prompt_characters: int = 0,
+        arguments: Any = None,
     ) -> bytes:
         """Run a model call as a step, in which it may use `note_request`, `emit_text` and `report_usage`.
 
         The provider's errors are classified. ``prompt_characters`` is needed only if ``counts_tokens`` is set.
+        ``arguments`` are those of a graph's task, by which a replay notices that its calls have changed places.
         """
         if self.streams and began_on_earlier_sdk():
             self.ctx.random.getrandbits(48)  # That SDK drew the message's id here, and later values depend on it.
         invocation_id = self.ctx.id
         retry = self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None)
 
-        async def run() -> bytes:
+        async def run(_arguments: Any) -> bytes:
             state = _ModelCall(secrets.token_hex(6) if self.streams else None)
             _MODEL_CALL.set(state)
             ENCLOSING_STEP.set(EnclosingStep(name))
@@ -116,7 +124,7 @@ class AgentSteps:
         return await self.ctx.step(
             name=name,
             type=bytes,
-            identity=_DELEGATING_CALL.get(),
+            identity=_DELEGATING_CALL.get() if arguments is None else None,
             retry=retry,
             timeout=self.options.get("model_timeout"),
             limit=limit,
@@ -125,7 +133,7 @@ class AgentSteps:
             retry_if=_always if raises else None,
             retry_after=True,
             pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
-        )(run)
+        )(run, arguments)
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""

@@ -66,9 +66,12 @@ class GraphRun:
         steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
         observer = TextEmitter if self.steps.streams and not is_router else UsageReporter
         work = self._work(name, "", function, value, config, policy, observer)
+        arguments = value if type(value) is tuple else None  # A task's, which the handler computes.
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
-            work, value, lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size)
+            work,
+            value,
+            lambda: steps.model(name, work.execute, raises=self._raises, prompt_characters=size, arguments=arguments),
         )
 
     async def tool(

@@ -30,10 +30,10 @@ from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.rules import parse_members
 from holdfast_cluster.recovery.survivors import RecoveryRefused, Survivor, Survivors, require_quorum
 from holdfast_log.node.founding import TERM_MARGIN, NewWal
-from holdfast_log.node.succession import write_generation, write_predecessors, write_successor
+from holdfast_log.node.succession import SUCCESSOR, write_generation, write_predecessors, write_successor
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, group_name, public_log_group
-from holdfast_log.wal.identity import RESTORED, NodeIdentity
+from holdfast_log.wal.identity import RESTORED, UNFINISHED_RESTORE, NodeIdentity
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
@@ -105,6 +105,20 @@ def check_settings(survivors: Survivors, config: Config, *, repartitions: bool =
                 f"the new data directory {node.data_dir} must be outside {survivor.path}, because the surviving data "
                 "is never overwritten. Rename the surviving directory first, or pass another --data-dir"
             )
+
+
+def check_not_replaced(survivors: Survivors, target: Path) -> None:
+    """Raise RecoveryRefused if a cluster has continued from these directories: a second would repeat its work.
+
+    A run that was killed after it had marked them, and before it had released ``target``, may be repeated.
+    """
+    marks = [str(each.path / SUCCESSOR) for each in survivors.directories if each.is_replaced]
+    if marks and not ((target / UNFINISHED_RESTORE).exists() and (target / RESTORED).exists()):
+        raise RecoveryRefused(
+            "these directories were already repartitioned or recovered. They lack all that the new cluster has done "
+            "since, and it would be done again. Pass the new cluster's directories instead. If it was never resumed, "
+            f"and you have abandoned it, delete {', '.join(marks)}"
+        )
 
 
 async def rebuild(

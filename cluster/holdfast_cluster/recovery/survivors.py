@@ -38,6 +38,8 @@ class Survivor:
     warnings: list[str]
     predecessors: tuple[str, ...]
     generation: int
+    is_replaced: bool
+    """Whether an earlier recovery or repartitioning has marked the directory."""
 
     def log(self, group: int) -> PartitionIndex | None:
         """Return the state of the group's log, or None if this node has never received any of it."""
@@ -144,4 +146,5 @@ def _open(path: Path, stack: ExitStack) -> Survivor:
     if successor := read_successor(disk, str(path)):
         warnings.append(f"{path} was already recovered as cluster {successor!r}, and has nothing that happened there")
     generation = read_generation(disk, str(path))
-    return Survivor(path, identity, partitions, wal, warnings, read_predecessors(disk, str(path)), generation)
+    predecessors = read_predecessors(disk, str(path))
+    return Survivor(path, identity, partitions, wal, warnings, predecessors, generation, is_replaced=bool(successor))

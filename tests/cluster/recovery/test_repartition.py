@@ -62,6 +62,21 @@ def test_a_majority_is_repartitioned_under_its_old_name_and_is_only_marked(nodes
     assert (read_generation(FileDisk(), str(new)) > 0, read_predecessors(FileDisk(), str(new))) == (True, ())
     with pytest.raises(WrongDirectory, match=r"set node\.partitions=4"):
         asyncio.run(LogNode.open(new, identity=NodeIdentity("old", "first"), partitions=2))
+
+
+def test_replaced_directories_are_repartitioned_again_only_without_their_marks(nodes, tmp_path):
+    survivor(nodes[0] / "processes" / "1", {})
+    first = recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes")
+    marks = list(tmp_path.rglob("replaced-by"))
+    refused = recover(tmp_path / "again", *nodes, "--partitions", 6, "--yes")
+    assert (len(marks), refused.exit_code, (tmp_path / "again").exists()) == (3, 1, False)
+    assert all(str(mark) in first.stdout and str(mark) in refused.stderr for mark in marks)
+
+    (tmp_path / "new" / UNFINISHED_RESTORE).touch()  # The command was killed just before its end.
+    assert recover(tmp_path / "new", *nodes, "--partitions", 4, "--yes").exit_code == 0
+
+    for mark in marks:
+        mark.unlink()
     again = recover(tmp_path / "again", *nodes, "--partitions", 6, "--yes", "--json")
     assert json.loads(again.stdout)["partitions"] == 6
     assert read_predecessors(FileDisk(), str(tmp_path / "again")) == ("old",)

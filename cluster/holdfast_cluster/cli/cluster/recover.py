@@ -76,9 +76,10 @@ def recover(
 
     from holdfast_cluster.cli.node.config import load_config
     from holdfast_cluster.cli.node.restore import shown_or_logged
-    from holdfast_cluster.recovery.rebuild import check_settings, rebuild, retire
+    from holdfast_cluster.recovery.rebuild import check_not_replaced, check_settings, rebuild, retire
     from holdfast_cluster.recovery.survivors import open_survivors
     from holdfast_log.node.founding import check_empty, new_directory
+    from holdfast_log.node.succession import SUCCESSOR
 
     if as_json and not (yes or is_dry_run()):
         raise click.UsageError("--json can't ask for confirmation: add --yes or --dry-run")
@@ -101,6 +102,8 @@ def recover(
         divided = f", with {partitions} partitions instead of {survivors.partitions}" if repartitions else ""
         target = Path(config.node.data_dir)
         check_empty(target)
+        if repartitions:
+            check_not_replaced(survivors, target)
         with TemporaryDirectory(prefix="holdfast-recover-") if is_dry_run() else new_directory(target) as directory:
             with Progress() as progress:
                 show = progress.show if as_json else shown_or_logged(progress, each_step=repartitions)
@@ -125,6 +128,8 @@ def recover(
         )
     else:
         _print_next_steps(config, divided)
+        marks = ", ".join(str(each.path / SUCCESSOR) for each in survivors.directories)
+        click.echo(printable(f"to go back before you resume, stop the new cluster and delete {marks}"))
 
 
 def _check_partitions(partitions: int, wanted: int) -> None:

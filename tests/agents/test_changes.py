@@ -5,7 +5,6 @@ import copy
 import gc
 import random
 import sys
-import threading
 import weakref
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -153,38 +152,37 @@ async def test_steps_that_interleave_leave_what_they_saw_and_a_replay_leaves_the
 
 @pytest.mark.parametrize("when", ["midway in a coroutine", "at the start of a thread"])
 async def test_a_step_does_not_record_what_a_parallel_one_has_changed_so_far(when, monkeypatch):
-    shared, journal, has_marked, may_fail = Shared(Trip(), ()), [], asyncio.Event(), threading.Event()
-    has_started, loop = asyncio.Event(), asyncio.get_running_loop()
-
-    def mark_and_fail(trip):
-        trip.visited.append("unpaid")
-        loop.call_soon_threadsafe(has_marked.set)
-        may_fail.wait(60)
-        raise ConnectionError
-
-    async def slow(trip):
-        if when == "at the start of a thread":
-            return await asyncio.to_thread(mark_and_fail, trip)
-        await has_started.wait()
-        trip.visited.append("unpaid")
-        has_marked.set()
-        await asyncio.to_thread(may_fail.wait, 60)
-        raise ConnectionError
+    shared, journal, is_threaded = Shared(Trip(), ()), [], "thread" in when
+    may_finish, may_mark, may_fail = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    given = asyncio.Queue()
 
     async def quick(trip):
-        has_started.set()
+        given.put_nowait(trip)
         await may_finish.wait()
         trip.visited.append("paid")
         return list(trip.visited)
 
-    may_finish = asyncio.Event()
+    async def slow(trip):
+        given.put_nowait(trip)
+        if not is_threaded:
+            await may_mark.wait()
+            trip.visited.append("unpaid")
+            given.put_nowait(trip)
+        await may_fail.wait()
+        raise ConnectionError
+
+    monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 600)
     finishing = asyncio.create_task(step(shared, quick, journal))
-    await has_started.wait()
-    monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 600 if "thread" in when else 0)
+    await given.get()
+    shared._end_head_start()
     failing = asyncio.create_task(step(shared, slow))
-    await has_marked.wait()
-    if "thread" in when:
-        shared._end_head_start()
+    trip = await given.get()
+    if is_threaded:
+        trip.visited.append("unpaid")  # As its thread would, outside of any turn of its coroutine.
+    shared._end_head_start()
+    if not is_threaded:
+        may_mark.set()
+        await given.get()
     may_finish.set()
     assert await finishing == ["unpaid", "paid"]
     assert replayed(Trip(), journal).visited == ["paid"]
@@ -192,6 +190,30 @@ async def test_a_step_does_not_record_what_a_parallel_one_has_changed_so_far(whe
     with pytest.raises(ConnectionError):
         await failing
     assert await step(shared, lambda trip: trip.visited) == ["paid"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        (lambda deps: deps.update(seat="1A"), lambda deps: deps.update(seat="2B"), {"rows": [0], "seat": "2B"}),
+        (lambda deps: deps.update(new=[1]), lambda deps: deps["new"].append(2), {"rows": [0], "new": [1, 2]}),
+        (lambda deps: deps["rows"].append(1), lambda deps: deps["rows"].reverse(), {"rows": [1, 0]}),
+    ],
+)
+async def test_a_change_that_builds_on_that_of_a_slower_step_is_recorded_and_stays(first, second, expected):
+    shared, journal, may_end = Shared({"rows": [0]}, ()), [], asyncio.Event()
+
+    async def slow(deps):
+        first(deps)
+        await may_end.wait()
+
+    running = asyncio.create_task(step(shared, slow))
+    await asyncio.sleep(0)
+    await step(shared, second, journal)
+    assert replayed({"rows": [0]}, journal) == expected
+    may_end.set()
+    await running
+    assert shared.value == expected
 
 
 async def test_a_failed_step_is_undone_while_another_one_runs():
@@ -257,8 +279,9 @@ async def test_a_replay_does_not_change_again_what_has_outlived_the_handler():
     await step(Shared(whole := {"orders": orders, "count": 0}, ()), order, journal)
     for _ in range(20):  # Other invocations come and go.
         await step(Shared({"orders": [], "count": 0}, ()), order)
-    orders.append("rice")
-    assert replayed(whole, journal) == {"orders": ["tea", "rice"], "count": 1}
+    order(whole)
+    orders[1] = "rice"
+    assert replayed(whole, journal) == {"orders": ["tea", "rice"], "count": 2}
     assert replayed({"orders": orders, "count": 0}, journal) == {"orders": ["tea", "rice"], "count": 1}
     assert replayed({"orders": [], "count": 0}, journal) == {"orders": ["tea"], "count": 1}
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Hashable
 from contextlib import contextmanager
 from types import ModuleType
 
 from holdfast._handler.diagnostics.location import skip_paths
-from holdfast._handler.invocation import current
+from holdfast._handler.invocation import CURRENT, current
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import INLINE_EXECUTOR
 from holdfast.context import Context
 from holdfast.errors import Suspended
 
-__all__ = ["began_on_earlier_sdk", "current_context", "inline_executor", "is_in_step", "skip_frames"]
+__all__ = ["began_on_earlier_sdk", "current_context", "current_step", "inline_executor", "is_in_step", "skip_frames"]
 
 
 def current_context() -> Context | None:
@@ -33,6 +33,14 @@ def current_context() -> Context | None:
     if context is None:
         raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
     return context
+
+
+def current_step() -> Hashable | None:
+    """Return a value that tells the running step from all others of its invocation, and is the same in each of its
+    executions. It is None outside of steps.
+    """
+    invocation, is_handler, step = CURRENT.get()
+    return None if invocation is None or is_handler else step
 
 
 def is_in_step() -> bool:

@@ -18,8 +18,7 @@ from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
-from holdfast._handler.steps.reporting import running_step
-from holdfast.adapters import began_on_earlier_sdk, skip_frames
+from holdfast.adapters import began_on_earlier_sdk, current_step, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
@@ -101,7 +100,7 @@ class AgentSteps:
             state = _ModelCall(secrets.token_hex(6) if self.streams else None)
             _MODEL_CALL.set(state)
             ENCLOSING_STEP.set(EnclosingStep(name))
-            key = invocation_id, running_step("a model call")[1]
+            key = invocation_id, current_step()
             try:
                 result = await call()
             except Exception as error:

@@ -159,12 +159,14 @@ async def test_an_approval_does_not_cover_another_question_that_the_node_compute
 
         def pay(state):
             cents = next(left)
-            return {"log": [interrupt({"cents": cents, "at": datetime.now(UTC), "id": uuid4()}) and cents]}
+            return {"log": [interrupt({"cents": cents, "at": datetime.now(UTC)}) and cents]}
 
         return chain(pay)
 
     done = await run(paying(500, 900, 900), answers=[True, True])
     assert ([question["cents"] for _, question in done.questions], done.result) == ([500, 900], {"log": [900]})
+    first, second = uuid4(), uuid4()
+    assert (await run(paying(first, second, second), answers=[True, False])).result == {"log": [False]}
     assert (await run(paying(500, 900), answers=[False])).result == {"log": [False]}
     with pytest.raises(TerminalError, match="another question after each of 3 answers"):
         await run(paying(1, 2, 3, 4), answers=[True] * 3)

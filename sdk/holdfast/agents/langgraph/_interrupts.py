@@ -24,10 +24,8 @@ from holdfast.agents.langgraph._internals import SCRATCHPAD, asked_question, int
 REFUSED_CODE = 403
 REQUESTS_MAX = 3
 """Most questions that one ``interrupt`` may ask, if it asks another one whenever it runs again."""
-_VOLATILE = re.compile(
-    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d+|[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f-]{21}| at 0x[0-9a-f]+"
-)
-"""Readings of the clock, random UUIDs and memory addresses, which differ in each execution."""
+_VOLATILE = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}|(?<= at )0x[0-9a-f]+(?=>)")
+"""Readings of the clock, and the addresses in a ``repr``. A UUID counts even if it is random: it may name a payee."""
 _DECISION_TYPES = ("approve", "edit", "reject", "respond")
 
 

@@ -13,6 +13,7 @@ service, in the same app, gets a small call every 20 ms, through each node in tu
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import re
@@ -20,9 +21,8 @@ import shutil
 import statistics
 import sys
 import time
-import urllib.error
 import urllib.request
-from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
@@ -38,18 +38,18 @@ PLANNED_AT_ONCE = 1_000
 PLANNING_MARGIN = 2.0
 """The timers are due after this many times the time that planning them is expected to take."""
 SMALL_CALL_INTERVAL_SECONDS = 0.02
-SMALL_CALLS_AT_ONCE = 32
-"""Further calls wait for a thread, and that time counts."""
+WRITE_BYTES = 1024 * 1024
 WORKFLOWS = 4
 SETTLE_SECONDS = 3.0
 """Longer than the time until a write-back, which may disturb the cluster after the workflows have ended."""
 REQUEST_SECONDS_MAX = 120.0
 Figures = dict[str, float]
+Durations = list[float | None]
 
 
-def post(address: str, path: str, body: bytes = b"", started: float = 0.0) -> tuple[bytes, float]:
-    """Return the response and the seconds since ``started``, by default now. Raises OSError, also for a refusal."""
-    started = started or time.perf_counter()
+def post(address: str, path: str, body: bytes) -> tuple[bytes, float]:
+    """Return the response and the seconds that it took. Raises OSError, also for a refusal."""
+    started = time.perf_counter()
     request = urllib.request.Request(f"http://{address}/{path}", body, {"content-type": "application/json"})
     with urllib.request.urlopen(request, timeout=REQUEST_SECONDS_MAX) as response:
         return response.read(), time.perf_counter() - started
@@ -95,23 +95,13 @@ def large_values(cluster: Cluster, megabytes: float, rounds: int) -> Figures:
     document = json.dumps("x" * int(megabytes * 1e6)).encode()
     post(cluster.http[0], "convert/warm/run", b'"x"')
     terms_before, cpu_before = terms(cluster), sum(cpu_seconds(node.pid) for node in cluster.nodes)
-    large: list[Future[tuple[bytes, float]]] = []
-    small: list[Future[tuple[bytes, float]]] = []
-    addresses = cycle(cluster.http)
-    with ThreadPoolExecutor(WORKFLOWS + SMALL_CALLS_AT_ONCE) as pool:
-        for _ in range(rounds):
-            paths = [f"convert/{len(large) + number}/run" for number in range(WORKFLOWS)]
-            large += [pool.submit(post, cluster.http[0], path, document) for path in paths]
-            while not all(each.done() for each in large):
-                small.append(pool.submit(post, next(addresses), "shop/greet", started=time.perf_counter()))
-                time.sleep(SMALL_CALL_INTERVAL_SECONDS)
-            time.sleep(SETTLE_SECONDS)
-    waits = sorted(each.result()[1] for each in small if not is_refused(each))
+    large, small = asyncio.run(beside_large_workflows(cluster, document, rounds))
+    waits = sorted(filter(None, small))
     return {
         "megabytes": megabytes,
         "elections": terms(cluster) - terms_before,
-        "workflow_longest_seconds": max((each.result()[1] for each in large if not is_refused(each)), default=0.0),
-        "workflows_refused": sum(map(is_refused, large)),
+        "workflow_longest_seconds": max(filter(None, large), default=0.0),
+        "workflows_refused": large.count(None),
         "nodes_cpu_seconds_per_workflow": (sum(cpu_seconds(n.pid) for n in cluster.nodes) - cpu_before) / len(large),
         "small_calls": len(small),
         "small_calls_refused": len(small) - len(waits),
@@ -120,9 +110,36 @@ def large_values(cluster: Cluster, megabytes: float, rounds: int) -> Figures:
     }
 
 
-def is_refused(request: Future[tuple[bytes, float]]) -> bool:
-    error = request.exception()
-    return isinstance(error, urllib.error.HTTPError) and error.code in (429, 503)
+async def beside_large_workflows(cluster: Cluster, document: bytes, rounds: int) -> tuple[Durations, Durations]:
+    """Return the durations of the workflows and of the small calls. No small call waits for an earlier one."""
+    large: list[asyncio.Task[float | None]] = []
+    small: list[asyncio.Task[float | None]] = []
+    addresses = cycle(cluster.http)
+    for _ in range(rounds):
+        paths = [f"convert/{len(large) + number}/run" for number in range(WORKFLOWS)]
+        large += [asyncio.create_task(timed_call(cluster.http[0], path, document)) for path in paths]
+        while not all(each.done() for each in large):
+            small.append(asyncio.create_task(timed_call(next(addresses), "shop/greet", b"")))
+            await asyncio.sleep(SMALL_CALL_INTERVAL_SECONDS)
+        await asyncio.sleep(SETTLE_SECONDS)
+    return await asyncio.gather(*large), await asyncio.gather(*small)
+
+
+async def timed_call(address: str, path: str, body: bytes) -> float | None:
+    """Return the seconds until the response, or None for a refusal. Raises OSError, RuntimeError."""
+    started, (host, port) = time.perf_counter(), address.split(":")
+    head = f"POST /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {len(body)}"
+    async with asyncio.timeout(REQUEST_SECONDS_MAX):
+        reader, writer = await asyncio.open_connection(host, int(port))
+        with closing(writer):
+            writer.write(f"{head}\r\n\r\n".encode())
+            for start in range(0, len(body), WRITE_BYTES):
+                writer.write(body[start : start + WRITE_BYTES])
+                await writer.drain()
+            status = (await reader.readline())[9:12]
+    if status not in (b"200", b"429", b"503"):
+        raise RuntimeError(f"{path} was answered with status {status!r}")
+    return time.perf_counter() - started if status == b"200" else None
 
 
 def main() -> int:

@@ -22,8 +22,10 @@ from holdfast_partition_processor.model.tables import Storage, TimerKind
 
 IN_MEMORY = 8_192
 """Most timers held in memory; the rest stay in the table."""
-FIRED_AT_ONCE = 64
-"""The size of a batch. The next follows when it is applied, so that calls are served while a large backlog is due."""
+FIRED_AT_ONCE = 32
+"""The size of a batch. The next follows when it is applied, so that calls are served while a large backlog is due. Each
+step of such a call waits for about one batch of every partition on its node.
+"""
 SCHEDULES_AT_ONCE = 4
 """Most schedules in a batch. Planning one takes 0.05 ms, and all partitions may do so in the same loop iteration."""
 CLEANUP_AT_ONCE = 16
@@ -32,7 +34,8 @@ CLEANUP_PAUSE_MS = 5
 CLEANUP_AT_ONCE_IDLE = 256
 """The size of such a batch while no other commands arrive. Each batch costs a flush of the log."""
 CLEANUP_LATE_MS_MAX = 60_000
-"""Cleanup timers that are this late fire at full speed, so that expired data can't accumulate without bound."""
+CLEANUP_AT_ONCE_LATE = 64
+"""Cleanup timers that are this late fire in larger batches without a pause, so that expired data can't accumulate."""
 SLEEP_SECONDS_MAX = 10.0
 """The longest sleep, which bounds how late a forward jump of the clock is noticed."""
 
@@ -168,5 +171,5 @@ class TimerService:
         if not others and self._is_idle():
             return CLEANUP_AT_ONCE_IDLE
         if now_ms - due_ms >= CLEANUP_LATE_MS_MAX:
-            return max(CLEANUP_AT_ONCE, FIRED_AT_ONCE - others)
+            return CLEANUP_AT_ONCE_LATE - others
         return max(0, CLEANUP_AT_ONCE - others) if now_ms >= self._cleanup_from_ms else 0

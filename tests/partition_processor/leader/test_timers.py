@@ -231,7 +231,7 @@ async def test_cleanup_timers_do_not_delay_other_due_timers() -> None:
     assert len(f.fired) == 3 * WINDOW + 1
 
 
-@pytest.mark.parametrize(("late_ms", "at_once"), [(0, timers.CLEANUP_AT_ONCE), (100_000, FIRED_AT_ONCE)])
+@pytest.mark.parametrize(("late_ms", "at_once"), [(0, timers.CLEANUP_AT_ONCE), (100_000, timers.CLEANUP_AT_ONCE_LATE)])
 async def test_cleanup_pauses_for_incoming_calls_unless_it_is_late(
     late_ms: int, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

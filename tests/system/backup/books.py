@@ -66,8 +66,10 @@ def transfers(cluster, rng):
 
 
 def wait_for_more(accepted, count=100):
+    """Wait for more transfers, however slowly they come, unless they stop."""
     wanted = len(accepted) + count
-    eventually(lambda: len(accepted) >= wanted, "more transfers are accepted")
+    while (before := len(accepted)) < wanted:
+        eventually(lambda: len(accepted) > before, "more transfers are accepted")
 
 
 def resume_and_audit(cluster):

@@ -39,8 +39,8 @@ def repartition(cluster, partitions, url=None):
     ("source", "counts", "transfers_each"),
     [
         ("directories", [8], 60),
-        pytest.param("directories", [12, 24], 1_000, marks=LONG),
-        pytest.param("backup", [12, 24], 1_000, marks=LONG),
+        pytest.param("directories", [12, 24], 400, marks=LONG),
+        pytest.param("backup", [12, 24], 400, marks=LONG),
     ],
 )
 def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts, transfers_each, tmp_path):

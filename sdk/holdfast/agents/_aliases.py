@@ -4,6 +4,9 @@ In the values of a record, an `Alias` stands for a part that the object already 
 The record lists the *targets* of its aliases: ``{"path": ...}`` for the first kind, ``{"value": ...}`` for the second.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 from collections import Counter

@@ -5,6 +5,9 @@ those of earlier releases a number takes the place of the id. If its values have
 ``["aliases", [], targets]``.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import sys

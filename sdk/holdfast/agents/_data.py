@@ -5,6 +5,9 @@ shallow copy of its items or attributes. Any other object is not looked into. Pa
 in loops that run in C, because an application may pass a large table.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
 from __future__ import annotations
 
 import copy
@@ -253,7 +256,7 @@ def _shallow_copies(parts: list[Any]) -> list[Any]:
         return list(map(kind, parts))
     if issubclass(kind, _CONTAINERS) or _has_slots(kind):
         return list(map(copy.copy, parts))
-    twins: list[Any] = [object.__new__(cast("Any", kind)) for _ in parts]
+    twins: list[Any] = [object.__new__(kind) for _ in parts]
     for twin, part in zip(twins, parts, strict=True):
         vars(twin).update(vars(part))
     return twins

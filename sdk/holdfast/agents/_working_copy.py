@@ -14,6 +14,9 @@ If parallel steps set the same number, each counts with its difference. So ``bal
 of another step's record, although that step has subtracted from the result.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
 from __future__ import annotations
 
 import secrets
@@ -113,7 +116,7 @@ class WorkingCopy:
                     self._watch(list(values_in(after)), adding)
                 else:
                     self._committed.setdefault(id(part), (part, before.copy()))
-                    found = list(differences(before, after))
+                    found: list[Any] = list(differences(before, after))
                     if type(after) is list and found and found[0][0] == "set" and self._is_ahead(part):
                         found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
                     for change in found:

@@ -1,5 +1,8 @@
 """Tells whether a tool's code has changed while it waited for an answer."""
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 from collections.abc import Iterator

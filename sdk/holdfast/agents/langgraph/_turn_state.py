@@ -1,5 +1,8 @@
 """Carries a graph's state, other than its messages, from one turn of a conversation to the next."""
 
+# Some of LangGraph's packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false
+
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence

@@ -136,7 +136,7 @@ class Durability(BaseDurabilityCapability[Any]):
         if began_on_earlier_sdk() and not self._steps.ctx.patched(f"edit of {call.tool_call_id[:48]}"):
             return ToolApproved()  # That SDK has ignored the value, and started the call.
         if isinstance(decision.value, dict):
-            return ToolApproved(override_args=call.args_as_dict() | cast("dict[str, Any]", decision.value))
+            return ToolApproved(override_args=call.args_as_dict() | cast("dict[str, Any]", decision.value))  # pyright: ignore[reportUnknownMemberType]
         return ToolDenied(f"The call was not run. The reviewer answered: {decision.value}")
 
     # ---------------------------------------------------------------- models

@@ -1,5 +1,9 @@
 """The private names of Pydantic AI that the adapter needs, and its one patch. No other module uses such a name."""
 
+# The copied objects are generic, and their type arguments are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportUnknownMemberType=false
+# pyright: reportUnknownVariableType=false
+
 from __future__ import annotations
 
 from collections.abc import Callable

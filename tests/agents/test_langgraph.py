@@ -4,7 +4,7 @@ import asyncio
 import operator
 import random
 from collections import Counter
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Annotated, TypedDict
@@ -623,6 +623,48 @@ async def test_a_replay_notices_that_the_calls_of_a_task_have_changed_places():
 
     with pytest.raises(HandlerFailed, match="does not match the journal"):
         await run(flow, True, answers=lambda _: amounts.reverse() or True)
+
+
+@pytest.mark.parametrize("clause", ["finally", "except"])
+async def test_a_plain_entrypoint_does_not_clean_up_when_it_only_waits(clause):
+    done = []
+
+    @task
+    def do(what):
+        done.append(what)
+
+    @entrypoint()
+    def order(_):
+        is_shipped = False
+        try:
+            do("ship").result()
+            is_shipped = True
+        except BaseException:
+            if clause == "except":
+                with suppress(BaseException):
+                    do("refund")
+                return "refunded"
+            raise
+        finally:
+            if not is_shipped and clause == "finally":
+                do("refund")
+        return "shipped"
+
+    assert ((await run(order, True)).result, done) == ("shipped", ["ship"])
+
+
+async def test_a_refused_node_whose_code_has_changed_is_not_run(ran):
+    def paying(cents_max):
+        def pay(state):
+            if cents_max > 500 or interrupt(500):
+                ran["pay"] += 1
+
+        return durable(chain(pay))
+
+    agents = [paying(100)]
+    with pytest.raises(TerminalError, match="its code has changed"):
+        await complete(lambda: agents[-1].ainvoke({"log": []}), lambda _: agents.append(paying(999)) or False)
+    assert not ran
 
 
 async def test_an_entrypoint_catches_a_declared_exception_of_a_task():

@@ -2,7 +2,8 @@
 
 LangGraph requires a body to be deterministic, because it runs it again after an interrupt, with the saved results of
 its tasks. The same is done here. A plain ``def`` body can't block the handler's event loop, so it is also run again
-whenever it needs the result of an unfinished task.
+whenever it needs the result of an unfinished task. That unwinds it through its ``finally`` and ``except`` clauses,
+although nothing has failed, so whatever it does from then on in that pass is void.
 """
 
 # LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
@@ -28,6 +29,7 @@ from langgraph.store.base import BaseStore, Op, Result
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._data import copy_data
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
@@ -37,24 +39,23 @@ from holdfast.agents.langgraph._run import OPAQUE, run_of
 
 
 class _Blocked(BaseException):
-    """Ends a pass of a plain ``def`` body, which needs the result of ``future``."""
-
-    def __init__(self, future: asyncio.Future[Any]) -> None:
-        self.future = future
+    """Ends a pass of a plain ``def`` body, which needs a result that is not there yet."""
 
 
 class _TaskResult:
     """The future that a plain ``def`` body gets from a task."""
 
-    def __init__(self, future: asyncio.Future[Any]) -> None:
+    def __init__(self, future: asyncio.Future[Any], block: Callable[[asyncio.Future[Any]], None]) -> None:
         self._future = future
+        self._block = block
 
     def done(self) -> bool:
         return self._future.done()
 
     def result(self) -> Any:
         if not self._future.done():
-            raise _Blocked(self._future)
+            self._block(self._future)
+            raise _Blocked
         return copy_data(self._future.result(), OPAQUE)
 
 
@@ -71,6 +72,7 @@ class Entrypoint:
         self._answers = Answers(self._run.steps, name)
         self._operations: list[tuple[str, asyncio.Future[Any]]] = []  # the name and result of each, in order
         self._position = 0  # the number of operations in this pass
+        self._awaited: asyncio.Future[Any] | None = None  # the result for which this pass has been ended
         self._written = 0  # the number of custom items in all passes
 
     async def run(self, value: Any) -> Any:
@@ -79,23 +81,43 @@ class Entrypoint:
                 config = self._config_of_pass()
                 var_child_runnable_config.set(config)
                 try:
-                    return await self._body.ainvoke(copy_data(value, OPAQUE), config)
-                except _Blocked as blocked:
-                    await asyncio.gather(blocked.future, return_exceptions=True)
-                except GraphInterrupt as bubble:
-                    await self._answers.ask(bubble.args[0])
-                except Exception as error:
-                    if not is_invalid_resume(error):
-                        raise
-                    await self._answers.ask_again(self._answers.invalid_answer(), str(error))
+                    result = await self._body.ainvoke(copy_data(value, OPAQUE), config)
+                    if not self._is_void():
+                        return result
+                except _Blocked:
+                    assert self._awaited is not None, "it is set before the body is ended"
+                except Exception as error:  # noqa: BLE001 - it is raised again, unless it is an interrupt or void
+                    if not self._is_void():
+                        await self._answer(error)
+                        continue
+                await asyncio.gather(cast("asyncio.Future[Any]", self._awaited), return_exceptions=True)
+
+    async def _answer(self, error: Exception) -> None:
+        """Wait for the answers to the interrupts with which a pass has ended. Raise any other error."""
+        if isinstance(error, GraphInterrupt):
+            await self._answers.ask(error.args[0])
+        elif is_invalid_resume(error):
+            await self._answers.ask_again(self._answers.invalid_answer(), str(error))
+        else:
+            raise error
+
+    def _block(self, future: asyncio.Future[Any]) -> None:
+        if not self._is_void():
+            self._awaited = future
+
+    def _is_void(self) -> bool:
+        """Return whether this pass has been ended. An earlier SDK may have recorded what the body did afterwards."""
+        if self._awaited is None:
+            return False
+        return not began_on_earlier_sdk() or self._run.steps.ctx.patched("(void passes of an entrypoint)")
 
     def _config_of_pass(self) -> RunnableConfig:
-        self._position = 0
+        self._position, self._awaited = 0, None
         runtime: Runtime[Any] = self._outer[private.RUNTIME]
         numbers = itertools.count()
 
         def write_once(item: Any) -> None:
-            if next(numbers) == self._written:
+            if next(numbers) == self._written and self._awaited is None:
                 self._written += 1
                 runtime.stream_writer(item)
 
@@ -113,6 +135,8 @@ class Entrypoint:
 
     def _start_once(self, name: str, start: Callable[[], asyncio.Future[Any]]) -> Any:
         """Return a future for the next operation of the body. Only the first pass that reaches it starts it."""
+        if self._is_void():
+            raise _Blocked
         if self._position == len(self._operations):
             self._operations.append((name, start()))
         started, future = self._operations[self._position]
@@ -122,7 +146,11 @@ class Entrypoint:
                 "what varies, such as the time or a random number, into a function that is decorated with @task"
             )
         self._position += 1
-        return _TaskResult(future) if private.is_plain_function(self._body) else asyncio.create_task(_copied(future))
+        return (
+            _TaskResult(future, self._block)
+            if private.is_plain_function(self._body)
+            else asyncio.create_task(_copied(future))
+        )
 
     def _call_task(self, function: Any, arguments: tuple[Any, Any], *, callbacks: Any, **policies: Any) -> Any:
         name: str = getattr(function, "__name__", None) or getattr(function, "func", type(function)).__name__

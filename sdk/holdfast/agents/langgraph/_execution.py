@@ -4,7 +4,7 @@ The function gets a config of its own, through which nothing reaches the handler
 collected in an outcome, which is the step's result. The outcome is a dict with these keys, each omitted if empty:
 
 * ``result``, or ``command`` for the parent graph, or ``interrupts``, or an ``invalid`` answer's id and problem;
-* with the last two, ``nested``: the checkpoints of nested graphs, and ``code``: the fingerprint of a tool;
+* with the last two, ``nested``: the checkpoints of nested graphs, and ``code``: the function's fingerprint;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
 """
@@ -60,8 +60,6 @@ class _Stopped(BaseException):
 @dataclass(frozen=True)
 class ToolCall:
     id: str
-    code: str
-    """The fingerprint of the tool."""
     is_at_most_once: bool
 
 
@@ -85,8 +83,10 @@ class Work:
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
     tool_call: ToolCall | None = None
+    code: str = ""
+    """The fingerprint of the user's function."""
     asking_code: str = ""
-    """The fingerprint of the tool at the latest interrupt."""
+    """Its fingerprint at the latest interrupt."""
 
     async def execute(self) -> bytes:
         """Call the function, and return the encoded outcome."""
@@ -109,7 +109,7 @@ class Work:
                 outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
                 outcome["state"] = state.commit()
             else:
-                outcome |= {"nested": nested.dump(), "code": self.tool_call and self.tool_call.code}
+                outcome |= {"nested": nested.dump(), "code": self.code}
             outcome["custom"] = custom
             return encode({key: value for key, value in outcome.items() if key == "result" or value})
         except InvalidValue as error:
@@ -119,8 +119,11 @@ class Work:
 
     async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
         call = self.tool_call
-        if call is not None and self.asking_code not in ("", call.code) and self.answers.unread_objections():
+        if self.asking_code not in ("", self.code) and self.answers.has_unread_refusal():
             # Changed code may no longer ask, and would then do what was refused.
+            if call is None:
+                message = f"the request of {self.name} was refused, and its code has changed since it asked"
+                raise TerminalError(message, code=REFUSED_CODE)
             text = "The call was not run, because its request for approval was refused."
             return {"result": ToolMessage(text, tool_call_id=call.id, name=self.name, status="error", id=self.task_id)}
         _TOOL_GUARD.set(partial(self._check_execution, itertools.count()))

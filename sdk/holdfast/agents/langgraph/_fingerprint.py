@@ -1,4 +1,4 @@
-"""Tells whether a tool's code has changed while it waited for an answer."""
+"""Tells whether the code of a tool or node has changed while it waited for an answer."""
 
 # These values have any type, so the members of a container are unknown.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
@@ -16,9 +16,12 @@ from typing import Any
 _CONSTANTS = (str, bytes, int, float, Decimal, type(None))
 
 
-def fingerprint(tool: Any) -> str:
-    """Return a hash of a tool's function, of the constants and settings that it names, and of its module's helpers."""
-    function: Any = getattr(tool, "coroutine", None) or getattr(tool, "func", None) or vars(type(tool)).get("_run")
+def fingerprint(work: Any) -> str:
+    """Return a hash of a function, of the constants and settings that it names, and of its module's helpers.
+
+    ``work`` is the tool or runnable that holds it."""
+    held = (getattr(work, name, None) for name in ("coroutine", "func", "afunc"))
+    function: Any = next(filter(None, held), None) or vars(work.__class__).get("_run")
     parts = _parts(unwrap(function), getattr(function, "__module__", ""), set())
     return sha256(ascii(list(parts)).encode()).hexdigest()[:16]
 

@@ -117,7 +117,8 @@ class GraphBuilder:
     def _step(self, name: str, runnable: Runnable[Any, Any], policy: NodePolicy, is_router: bool) -> Function:
         if self.nodes is not None:
             self.nodes.add(name)
-        return lambda value, config: run_of(config).node(name, runnable.ainvoke, value, config, policy, is_router)
+        code = fingerprint(runnable)
+        return lambda value, config: run_of(config).node(name, runnable.ainvoke, value, config, policy, is_router, code)
 
 
 def _subgraph(graph: Graph) -> Function:

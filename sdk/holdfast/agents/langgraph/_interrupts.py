@@ -69,6 +69,10 @@ class Answers:
         unread = [key for key in own if key in self._values and key not in self._given]
         return [self._questions[key] for key in unread if _is_objection(self._values[key])]
 
+    def has_unread_refusal(self) -> bool:
+        """Return whether one of the `unread_objections` is meant for the user's code."""
+        return not all(map(_reviewed_calls, self.unread_objections()))
+
     def has_unread_review(self) -> bool:
         """Return whether one of the `unread_objections` is meant for LangChain's middleware."""
         return any(map(_reviewed_calls, self.unread_objections()))

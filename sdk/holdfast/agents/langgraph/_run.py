@@ -56,9 +56,16 @@ class GraphRun:
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
     async def node(
-        self, name: str, function: Function, value: Any, config: RunnableConfig, policy: NodePolicy, is_router: bool
+        self,
+        name: str,
+        function: Function,
+        value: Any,
+        config: RunnableConfig,
+        policy: NodePolicy,
+        is_router: bool,
+        code: str = "",
     ) -> Any:
-        """Run a node, router or task as a step."""
+        """Run a node, router or task as a step. ``code`` is its fingerprint."""
         if self._options.get("nodes", {}).get(name, {}).get("durable") is False:
             return await self._delegate(name, "", function, value, config)
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
@@ -66,6 +73,7 @@ class GraphRun:
         steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
         observer = TextEmitter if self.steps.streams and not is_router else UsageReporter
         work = self._work(name, "", function, value, config, policy, observer)
+        work.code = code
         arguments = value if type(value) is tuple else None  # A task's, which the handler computes.
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
@@ -93,7 +101,8 @@ class GraphRun:
             async with steps.tool_items(name, call_id, call["args"]):
                 return await self._delegate(name, identity, function, state, config)
         work = self._work(name, identity, function, state, config, policy, observer=None)
-        work.tool_call = ToolCall(call_id, code, tool_options(self._options, name).get("at_most_once", False))
+        work.code = code
+        work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
             return await self._complete(work, state, start)

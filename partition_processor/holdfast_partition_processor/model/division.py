@@ -85,8 +85,8 @@ def _of_sortable(key: bytes) -> int:
 
 def _of_object(group: bytes) -> int:
     """Return the partition key of the object whose group `tables.object_group` has built."""
-    end = 4 + int.from_bytes(group[:4], "big")
-    return partition_key_of(group[4:end].decode(), group[end:].decode())
+    service = t.service_of_group(group)
+    return partition_key_of(service, t.key_of_group(service, group))
 
 
 def _of_expiring_value(tables: t.TableReader, timer: bytes) -> Owner:

@@ -39,7 +39,8 @@ from holdfast._client.request import headers_for
 from holdfast._handler import threads
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.threads import Job, WorkerThreads
-from holdfast._values.wire import format_error, to_failure
+from holdfast._values.wire import format_error, to_failure, utf8_safe
+from holdfast.errors import TEXT_CHARACTERS_MAX
 from holdfast.logging import replaying
 from holdfast.retry_policy import wait_ms
 from holdfast.testing import Engine, HandlerFailed
@@ -112,6 +113,12 @@ async def test_huge_error_message_is_truncated(make_driver: MakeDriver, caplog: 
     assert len((await failure(make_driver(made), target)).message) < 10_000
     assert "made/handler" in caplog.text
     assert len(caplog.text) < 10_000
+
+
+def test_the_message_of_a_terminal_error_says_that_it_was_truncated() -> None:
+    assert utf8_safe("a" * TEXT_CHARACTERS_MAX) == "a" * TEXT_CHARACTERS_MAX
+    message = utf8_safe("a" * (TEXT_CHARACTERS_MAX + 1))
+    assert (len(message), message[-13:]) == (TEXT_CHARACTERS_MAX, "a [truncated]")
 
 
 async def test_a_serde_that_raises_anything_fails_its_attempt(make_driver: MakeDriver) -> None:

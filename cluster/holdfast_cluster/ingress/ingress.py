@@ -574,6 +574,12 @@ class Ingress:
         has_options = headers.find(_CALL_HEADERS) >= 0
         if (resolved.flow is not None and flow is None) or has_options:
             flow = self._flow(callee, headers, body)
+        completion_ms, journal_ms = call.completion_retention_ms, call.journal_retention_ms
+        if completion_ms < RETENTION_MS_MIN and journal_ms < RETENTION_MS_MIN and not self.router.alone:
+            if idempotency_key is None and call.target.type is not HandlerType.WORKFLOW_RUN:
+                completion_ms = RETENTION_MS_MIN
+            else:  # A longer completion retention would keep the key from starting a new invocation.
+                journal_ms = RETENTION_MS_MIN
         return Invoke(
             id=invocation_id_of(
                 call.target, idempotency_key, fresh if flow is None else colocate_with_limit(fresh, flow)
@@ -583,18 +589,11 @@ class Ingress:
             by_id=fresh[UNIQUE] if callee.may_exist or idempotency_key is not None else b"",
             idempotency_key=idempotency_key,
             execute_at_ms=execute_at_ms,
-            completion_retention_ms=call.completion_retention_ms,
-            journal_retention_ms=self.journal_retention_ms(call),
+            completion_retention_ms=completion_ms,
+            journal_retention_ms=journal_ms,
             flow=flow,
             attributes=call_attributes(headers) if has_options and ATTRIBUTES_HEADER in headers else (),
         )
-
-    def journal_retention_ms(self, call: ResolvedCall) -> int:
-        """Return how long to retain a call's journal: in a cluster, long enough that resubmitting the call is safe."""
-        retention_ms = call.journal_retention_ms
-        if not self.router.alone and max(retention_ms, call.completion_retention_ms) < RETENTION_MS_MIN:
-            return RETENTION_MS_MIN
-        return retention_ms
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""

@@ -11,7 +11,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
-from holdfast.errors import TEXT_CHARACTERS_MAX, Cancelled, InvalidValue, TerminalError, UsageError, as_failure, text_of
+from holdfast.errors import Cancelled, InvalidValue, TerminalError, UsageError, as_failure, text_of, truncated
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 
@@ -45,7 +45,7 @@ def utf8_safe(text: str) -> str:
     """Truncate an error text and escape what UTF-8 cannot encode, such as the lone surrogates in some file names.
     Reporting an error must not itself fail.
     """
-    text = text[:TEXT_CHARACTERS_MAX]
+    text = truncated(text)
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 

@@ -92,7 +92,8 @@ async def test_a_cluster_retains_results_long_enough_for_resubmission(site: Site
     site.partition.several_nodes()
     async with connect(site.server.port) as client:
         await site.asked(client, "/greeter/forgotten")
-        assert site.partition.invoke.journal_retention_ms > 1_000 * RESUBMIT_SECONDS_MAX
+        assert site.partition.invoke.completion_retention_ms > 1_000 * RESUBMIT_SECONDS_MAX
+        assert site.partition.invoke.journal_retention_ms == 0, "the result suffices, so no payload stays longer"
 
 
 @pytest.mark.parametrize(("code", "status"), [(402, 402), (409, 409), (599, 599), (200, 500), (0, 500), (9_999, 500)])

@@ -27,7 +27,7 @@ from tests.programs.model import ProgramGenerator, World
 from tests.programs.operators import operator, read_all
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.drawing import ITERATIONS_MAX, draw
-from tests.programs.pairs.history import History, root_of
+from tests.programs.pairs.history import History, Invocation, root_of
 from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.run import run
 from tests.programs.pairs.search import violations_in
@@ -176,21 +176,31 @@ def with_cut(scenario: s.Scenario) -> s.Scenario:
     return replace(scenario, timeline=tuple(timeline))
 
 
-def has_one_outcome(call: s.ScriptedCall) -> bool:
-    """Return whether a call's result does not depend on its order among others, as that of a read does."""
-    return all(
-        has_one_outcome(each.callee) if isinstance(each, s.Invoke) else not isinstance(each, s.Get | s.Poll | s.Drain)
-        for each in call.operations
+def has_one_outcome(operation: s.AnyOperation) -> bool:
+    """Return whether an operation's result depends neither on its order among others, nor on when a crash comes."""
+    if isinstance(operation, s.Invoke):
+        return all(map(has_one_outcome, operation.callee.operations))
+    if isinstance(operation, s.Work):
+        return not operation.at_most_once and operation.attempts_max is None
+    return not isinstance(operation, s.Get | s.Poll | s.Drain)
+
+
+def is_disturbed(invocation: Invocation) -> bool:
+    """Return whether it failed, was cancelled, or had to repeat a step. A step's result counts its executions."""
+    steps = [each.index for each in invocation.executions if not each.fails]
+    is_interrupted = any(each.outcome == "interrupted" for each in invocation.executions)
+    return (
+        bool(invocation.failure) or invocation.cancelled is not None or is_interrupted or len(steps) > len(set(steps))
     )
 
 
 def results_of(history: History) -> dict[str, Any]:
-    """Return the results of the calls that have succeeded, and that no race decides."""
-    is_cut_short = {root_of(name) for name, _, each in history.calls() if each.failure or each.cancelled is not None}
+    """Return the results that no race decides. The models judge the others."""
+    disturbed = {root_of(name) for name, _, each in history.calls() if is_disturbed(each)}
     return {
         name: each.results
         for name, call, each in history.calls()
-        if root_of(name) not in is_cut_short and has_one_outcome(call)
+        if root_of(name) not in disturbed and all(map(has_one_outcome, call.operations))
     }
 
 

@@ -216,6 +216,21 @@ async def test_a_change_that_builds_on_that_of_a_slower_step_is_recorded_and_sta
     assert shared.value == expected
 
 
+async def test_a_head_start_gets_a_timer_only_when_another_step_waits(monkeypatch):
+    shared, may_end = Shared(Trip(), ()), asyncio.Event()
+    monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 600)
+    first = asyncio.create_task(step(shared, lambda _: may_end.wait()))
+    await asyncio.sleep(0)
+    head_start = shared._head_start
+    assert head_start.timer is None
+    second = asyncio.create_task(step(shared, lambda _: may_end.is_set()))
+    await asyncio.sleep(0)
+    assert head_start.timer.when() == head_start.deadline
+    may_end.set()
+    assert await asyncio.gather(first, second) == [True, True]
+    assert head_start.timer.cancelled()
+
+
 async def test_a_failed_step_is_undone_while_another_one_runs():
     shared, may_end = Shared(Trip(), ()), asyncio.Event()
 

@@ -23,7 +23,14 @@ from pydantic_ai import (
     Tool,
     UsageLimits,
 )
-from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, ModelFallback, Toolset
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    HandleDeferredToolCalls,
+    ModelFallback,
+    Toolset,
+    durable_operation,
+)
+from pydantic_ai.durable_exec import BaseDurabilityCapability
 from pydantic_ai.exceptions import ModelAuthenticationError, ModelHTTPError, ModelRateLimitError, UsageLimitExceeded
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import PartStartEvent
@@ -37,7 +44,9 @@ from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Servi
 from holdfast._handler.runners.abandoned_generators import _report_once
 from holdfast.adapters import current_context
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
+from holdfast.agents._steps import AgentSteps
 from holdfast.agents.pydantic_ai import durable
+from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from holdfast.testing import Engine, HandlerFailed
 from tests.agents.journals import journal, step_names
@@ -718,3 +727,15 @@ async def test_a_prompt_that_can_not_be_encoded_is_not_retried(provider):
     with pytest.raises(TerminalError, match="lone surrogate") as raised:
         await result_of(asking(durable(Agent(provider.calling([("find", {})]), tools=[find]))))
     assert raised.value.code == 422
+
+
+def test_only_the_adapters_own_capability_is_spared_the_search_for_operations():
+    class Audit(AbstractCapability):
+        id = "audit"
+
+        @durable_operation(name="record")
+        async def record(self) -> None: ...
+
+    own = Durability(AgentSteps(None, {}), (), None)
+    assert not BaseDurabilityCapability._has_unbound_operations(own, own)
+    assert own._has_unbound_operations(Audit())

@@ -14,8 +14,7 @@ step has a head start, in which changes count as its own. Any later change is re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Generator
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Generator
 from enum import Enum
 from types import coroutine
 from typing import Any, Self, TypeVar, cast
@@ -37,6 +36,16 @@ WATCHED_PARTS_MAX = 2_000
 _IN_USE: WeakValueDictionary[int, Shared] = WeakValueDictionary()
 
 
+class _HeadStart:
+    """The time in which one step runs before the next one starts."""
+
+    def __init__(self, draft: Draft) -> None:
+        self.draft = draft
+        self.deadline = asyncio.get_running_loop().time() + HEAD_START_SECONDS
+        self.timer: asyncio.TimerHandle | None = None  # None as long as no other step runs or waits
+        self.ended = asyncio.Event()
+
+
 class Shared:
     """An object that steps may change. Runs that are given the same object share this too."""
 
@@ -47,7 +56,7 @@ class Shared:
         self._is_spoiled = False  # an abandoned thread may still change the copy
         self._running: list[Draft] = []
         self._unapplied: set[Loan] = set()  # those whose record is on its way to the handler
-        self._head_start: tuple[Draft, asyncio.Event, asyncio.TimerHandle] | None = None
+        self._head_start: _HeadStart | None = None
 
     @classmethod
     def of(cls, value: Any, opaque: tuple[type, ...]) -> Shared:
@@ -65,8 +74,9 @@ class Shared:
         self._unapplied.discard(loan)
 
     async def begin(self, loan: Loan) -> Draft:
-        while self._head_start is not None:
-            await self._head_start[1].wait()
+        while (head_start := self._head_start) is not None:
+            self._set_timer(head_start)
+            await head_start.ended.wait()
         is_idle = not (self._running or self._unapplied)
         if self._copy is None or (is_idle and self._is_spoiled):
             roots = _roots(self.value, self._opaque)
@@ -80,18 +90,24 @@ class Shared:
         draft = Draft(self, loan, self._copy.value)
         self._running.append(draft)
         if len(self._running) < HEAD_STARTS_MAX:
-            timer = asyncio.get_running_loop().call_later(HEAD_START_SECONDS, self._end_head_start)
-            self._head_start = draft, asyncio.Event(), timer
+            self._head_start = _HeadStart(draft)
+            if len(self._running) > 1:
+                self._set_timer(self._head_start)
         return draft
+
+    def _set_timer(self, head_start: _HeadStart) -> None:
+        if head_start.timer is None:
+            head_start.timer = asyncio.get_running_loop().call_at(head_start.deadline, self._end_head_start)
 
     def _end_head_start(self) -> None:
         assert self._head_start is not None, "its timer is cancelled when it ends early"
         assert self._copy is not None, "a step is running"
-        (draft, ended, timer), self._head_start = self._head_start, None
-        timer.cancel()
-        ended.set()
-        if len(self._running) > 1 and draft in self._running:
-            self._copy.note([draft])
+        head_start, self._head_start = self._head_start, None
+        if head_start.timer is not None:
+            head_start.timer.cancel()
+        head_start.ended.set()
+        if len(self._running) > 1 and head_start.draft in self._running:
+            self._copy.note([head_start.draft])
 
     @property
     def is_watched(self) -> bool:
@@ -101,7 +117,7 @@ class Shared:
     def note(self, draft: Draft, is_certain: bool = False) -> WorkingCopy:
         """Look for changes on behalf of a running step. ``is_certain`` is whether it has made all that are new."""
         assert self._copy is not None, "a step is running"
-        others = [] if is_certain else self._running if self._head_start is None else [self._head_start[0]]
+        others = [] if is_certain else self._running if self._head_start is None else [self._head_start.draft]
         self._copy.note([draft, *others])
         return self._copy
 
@@ -121,7 +137,7 @@ class Shared:
 
     def _end(self, draft: Draft) -> None:
         self._running.remove(draft)
-        if self._head_start is not None and self._head_start[0] is draft:
+        if self._head_start is not None and self._head_start.draft is draft:
             self._end_head_start()
 
 
@@ -142,21 +158,28 @@ class Loan:
         self.is_open = False
         self._shared.release(self)
 
-    @asynccontextmanager
-    async def draft(self) -> AsyncGenerator[Draft]:
+    def draft(self) -> _Drafting:
         """In the step: provide the object for one execution, and undo the changes that it does not commit."""
-        draft, is_cancelled = await self._shared.begin(self), False
-        try:
-            yield draft
-        except asyncio.CancelledError:
-            is_cancelled = True
-            raise
-        finally:
-            self._shared.discard(draft, is_cancelled)
+        return _Drafting(self._shared, self)
 
     def apply(self, changes: Changes) -> None:
         """Apply the step's record to the handler's object. Raises TerminalError."""
         apply_changes(self._shared.value, changes, self._name, self._step)
+
+
+class _Drafting:
+    """The context of `Loan.draft`. An asynchronous generator would cost several times as much."""
+
+    def __init__(self, shared: Shared, loan: Loan) -> None:
+        self._shared = shared
+        self._loan = loan
+
+    async def __aenter__(self) -> Draft:
+        self._draft = await self._shared.begin(self._loan)
+        return self._draft
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self._shared.discard(self._draft, isinstance(error, asyncio.CancelledError))
 
 
 class Draft:
@@ -168,13 +191,16 @@ class Draft:
         self._loan = loan
         self.value = value
 
-    async def watch(self, work: Awaitable[T]) -> T:
+    def watch(self, work: Awaitable[T]) -> Awaitable[T]:
         """Wrap the user's code, so that its changes are told from those of parallel steps."""
-        return await (work if self._shared is None else self._take_turns(self._shared, work.__await__()))
+        return work if self._shared is None else self._watched(self._shared, work)
 
     def commit(self) -> Changes:
         """Return the record for `Loan.apply`, which must be encoded at once. Raises InvalidValue."""
         return [] if self._shared is None else self._shared.commit(self, self._loan)
+
+    async def _watched(self, shared: Shared, work: Awaitable[T]) -> T:
+        return await self._take_turns(shared, work.__await__())
 
     @coroutine
     def _take_turns(self, shared: Shared, work: Generator[Any, Any, T]) -> Generator[Any, Any, T]:

@@ -45,14 +45,14 @@ def register(kind: type, tag: str, write: Callable[[Any], Any], read: Callable[[
 def encode(value: Any) -> bytes:
     """Raises InvalidValue for a value that `decode` could not rebuild."""
     try:
-        return json.dumps(_write(value), ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass")
+        return _ENCODER.encode(_write(value)).encode(errors="surrogatepass")
     except RecursionError:
         raise InvalidValue("a value that contains itself can't be recorded") from None
 
 
 def decode(content: bytes) -> Any:
     """Raises InvalidValue if the running code lacks a recorded class."""
-    return json.loads(content, object_hook=_read)
+    return _DECODER.decode(content.decode(errors="surrogatepass"))
 
 
 def _write(value: Any) -> Any:
@@ -60,7 +60,7 @@ def _write(value: Any) -> Any:
     if kind in _SCALARS:
         return value
     if kind is list:
-        return [_write(each) for each in value]
+        return [each if each.__class__ in _SCALARS else _write(each) for each in value]
     if kind in _WRITERS:
         tag, write = _WRITERS[kind]
         return {_TAG: tag, "value": _write(write(value))}
@@ -87,9 +87,16 @@ def _read(document: dict[str, Any]) -> Any:
     return read(document["value"])
 
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
+_DECODER = json.JSONDecoder(object_hook=_read)
+
+
 def _is_data_class(kind: Any) -> bool:
-    if not isinstance(kind, type):
-        return False
+    return isinstance(kind, type) and _holds_data(kind)
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _holds_data(kind: Any) -> bool:
     is_named_tuple = hasattr(kind, "_fields") and tuple in kind.__mro__
     return is_named_tuple or dataclasses.is_dataclass(kind) or issubclass(kind, BaseModel | Enum)
 

@@ -173,14 +173,19 @@ class Work:
     ) -> RunnableConfig:
         outer = self.config.get("configurable", {})
         runtime: Runtime[Any] = outer[private.RUNTIME]
-        runtime = runtime.override(context=context, stream_writer=custom.append if self.records_custom else _discard)
+        assert runtime.execution_info is not None, "LangGraph sets it for each task"
+        runtime = runtime.override(
+            context=context,
+            stream_writer=custom.append if self.records_custom else _discard,
+            execution_info=runtime.execution_info.patch(task_id=self.task_id),
+        )
         configurable = {
             key: value for key, value in outer.items() if not key.startswith("__") or key in private.READ_ONLY_KEYS
         } | {
             "checkpoint_ns": STEP_NAMESPACE,
             "checkpoint_map": {},
             private.TASK_ID: self.task_id,
-            private.RUNTIME: runtime.patch_execution_info(task_id=self.task_id),
+            private.RUNTIME: runtime,
             private.SEND: writes.extend,
             private.SCRATCHPAD: private.scratchpad(outer[private.SCRATCHPAD], self.answers.next_answer),
             private.CHECKPOINTER: nested,

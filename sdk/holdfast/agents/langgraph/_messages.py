@@ -11,8 +11,9 @@ such a message on replay, and a recorded edit would add a second one.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, cast
 from uuid import uuid4
 
@@ -22,7 +23,7 @@ from langgraph.store.base import Item, SearchItem
 from langgraph.types import Command, Send
 
 from holdfast import Context
-from holdfast.agents._values import register
+from holdfast.agents._values import CLASSES_MAX, register
 from holdfast.agents.langgraph._internals import ensure_message_ids
 
 register(Send, "Send", lambda send: [send.node, send.arg, send.timeout], lambda s: Send(s[0], s[1], timeout=s[2]))
@@ -79,17 +80,24 @@ def name_result(value: Any) -> None:
             message.id = str(uuid4())
 
 
-def messages_in(value: Any) -> Iterator[BaseMessage]:
-    """Yield the messages in a state or an update: those that are its values, or are in lists that are."""
+def messages_in(value: Any) -> list[BaseMessage]:
+    """Return the messages in a state or an update: those that are its values, or are in lists that are."""
     if isinstance(value, Command):
         value = value.update
     if isinstance(value, BaseMessage):
-        yield value
-        return
+        return [value]
+    found: list[BaseMessage] = []
     for field in _fields(value).values():
         items = field if isinstance(field, list) else [field]
-        if kinds := {kind for kind in set(map(type, items)) if issubclass(kind, BaseMessage)}:
-            yield from (item for item in items if type(item) in kinds)
+        present = set(map(type, items))
+        if kinds := set(filter(_is_message_class, present)):
+            found += items if kinds == present else [item for item in items if type(item) in kinds]
+    return found
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _is_message_class(kind: Any) -> bool:
+    return issubclass(kind, BaseMessage)
 
 
 def _fields(value: Any) -> dict[Any, Any]:
@@ -100,17 +108,25 @@ class MessageEdits:
     """Finds the messages of a state whose attributes a step has assigned. Copying them all would be slow."""
 
     def __init__(self, state: Any) -> None:
-        self._messages = list(messages_in(state))
-        self._before = [vars(message).copy() for message in self._messages]
+        self._messages = messages_in(state)
+        self._before = list(map(dict.copy, map(vars, self._messages)))
 
     def edited(self) -> list[BaseMessage]:
+        if self._are_unchanged():
+            return []
         return [now for now, before in zip(self._messages, self._before, strict=True) if vars(now) != before]
 
     def undo(self) -> None:
         """Restore the messages, so that only a recorded result changes them."""
+        if self._are_unchanged():
+            return
         for message, before in zip(self._messages, self._before, strict=True):
             if vars(message) != before:
                 vars(message).update(before)
+
+    def _are_unchanged(self) -> bool:
+        """Compare all messages in one loop that runs in C, because each step does so for the whole history."""
+        return list(map(vars, self._messages)) == self._before
 
 
 def apply_edits(state: Any, edited: list[BaseMessage]) -> None:

@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from hashlib import sha1
 from typing import Any, cast
-from uuid import UUID, uuid5
+from uuid import UUID
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
@@ -52,7 +53,7 @@ class GraphRun:
         self._records_custom = records_custom
         self._context: Shared | None = None
         self.failures = FailureLatch()
-        self._id = None if began_on_earlier_sdk() else steps.ctx.uuid()
+        self._id = None if began_on_earlier_sdk() else steps.ctx.uuid().bytes
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
     async def node(
@@ -157,7 +158,8 @@ class GraphRun:
             return str(self.steps.ctx.uuid())
         place = ascii([metadata["langgraph_step"], metadata["langgraph_path"], name, identity])
         self._places[place] += 1
-        return str(UUID(bytes=uuid5(self._id, f"{place} {self._places[place]}").bytes, version=4))
+        digest = sha1(self._id + f"{place} {self._places[place]}".encode(), usedforsecurity=False).digest()
+        return str(UUID(bytes=digest[:16], version=4))
 
     async def _complete(self, work: Work, value: Any, start_step: Callable[[], Awaitable[bytes]]) -> Any:
         """Execute the work until it has no further interrupt, and return its result.

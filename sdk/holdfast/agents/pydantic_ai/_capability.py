@@ -13,7 +13,6 @@ from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.capabilities import AbstractCapability, ModelFallback, RetryOnModelErrors
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
-    BaseDurabilityCapability,
     DurabilityEngineSpec,
     ExternalEventError,
     ExternalEventWaiter,
@@ -33,7 +32,7 @@ from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._options import check_tool_names, is_handler_code
 from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
-from holdfast.agents.pydantic_ai._internals import with_outputs
+from holdfast.agents.pydantic_ai._internals import CapabilityWithoutOperations, with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend
 from holdfast.agents.pydantic_ai._outputs import StepOutput, output_tool_names
 
@@ -42,7 +41,7 @@ def _unrecordable(error: Exception) -> TerminalError:
     return TerminalError(f"the result of a step can't be recorded: {error}", code=FRAMEWORK_ERROR_CODE)
 
 
-class Durability(BaseDurabilityCapability[Any]):
+class Durability(CapabilityWithoutOperations):
     """Makes one run durable."""
 
     engine_spec = DurabilityEngineSpec(

@@ -13,6 +13,7 @@ from typing import Any, cast
 from pydantic_ai import _output
 from pydantic_ai._function_schema import FunctionSchema
 from pydantic_ai.agent import AbstractAgent, Agent, WrapperAgent
+from pydantic_ai.durable_exec import BaseDurabilityCapability
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 
@@ -34,6 +35,16 @@ def check_names() -> None:
     require_call(output.ObjectOutputProcessor.call, None, "output", run_context=None, wrap_validation_errors=False)
     require_attributes(output.OutputValidator, "function", "validate")
     require_attributes(FunctionSchema, "function", "call")
+
+
+class CapabilityWithoutOperations(BaseDurabilityCapability[Any]):
+    """Spares each run the search of this class for durable operations, of which a subclass must declare none.
+
+    `check_names` leaves the method out: if Pydantic AI no longer calls it, runs are only slower.
+    """
+
+    def _has_unbound_operations(self, capability: Any, *args: Any, **kwargs: Any) -> bool:
+        return type(capability) is not type(self) and super()._has_unbound_operations(capability, *args, **kwargs)
 
 
 def guard_models() -> None:

@@ -1,7 +1,7 @@
 """Tells whether the code of a tool or node has changed while it waited for an answer."""
 
 # These values have any type, so the members of a container are unknown.
-# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
 
 from __future__ import annotations
 

@@ -62,6 +62,7 @@ CLIENT_COMMANDS = [
     ("invocations", "describe", "inv_1"),
     ("invocations", "why", "inv_1"),
     ("invocations", "check", "app.py"),
+    ("invocations", "export", "journals"),
     ("invocations", "replay", "inv_1", "app.py"),
     ("invocations", "attach", "inv_1"),
     ("invocations", "signal", "inv_1", "approval", "1"),

@@ -237,7 +237,7 @@ async def test_terminal_error_accepts_any_message(make_driver: MakeDriver) -> No
 
     made, target = service(handler)
     driver = make_driver(made)
-    for number, expected in enumerate(["'x'", "file \\udcff", "x" * 1_000_000]):
+    for number, expected in enumerate(["'x'", "file \\udcff", "x" * 999_988 + " [truncated]"]):
         with pytest.raises(TerminalError) as failed:
             await driver.call(target, number)
         assert (failed.value.message, failed.value.metadata) == (expected, {"file": "\\udcff", "\\udcff": "file"})

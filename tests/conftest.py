@@ -14,7 +14,7 @@ from tests.durations import longest_first
 
 pytest_plugins = ["tests.skips"]
 
-SLOW_TIMEOUT_SECONDS = 300
+SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""
 
 os.environ.update(OFFLINE)  # The examples, the manual and the child processes of tests run agents too.

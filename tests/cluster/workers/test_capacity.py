@@ -212,6 +212,7 @@ async def test_a_backlog_waits_on_the_node_and_uses_up_nothing(node, transport, 
         await queued(node, jobs, 10)
         rows = await sql(node, f"SELECT journal_size FROM sys_invocation WHERE target_service_name = '{jobs.name}'")
         assert sum(row["journal_size"] > 1 for row in rows) <= 2, "the queued ones have stored nothing"
+        await until(lambda: jobs.running >= 2)
         jobs.let_end()
         assert await results(node, ids) == numbered(12)
     assert (sorted(jobs.begun), jobs.most_running) == (sorted(numbered(12)), 2)
@@ -382,6 +383,7 @@ async def test_attempts_that_have_begun_return_to_the_queue_and_repeat_no_step(n
         await soon(
             lambda: any(each["service"] == jobs.name for each in node.json("workers", "list")["queues"]), "a queue"
         )
+        await until(lambda: jobs.running >= 2)  # The queue may form before any job has come to its work.
         jobs.let_end()
         assert await results(node, ids) == numbered(10)
     assert (len(jobs.begun), jobs.most_running) == (len(set(jobs.begun)), 2)
@@ -447,7 +449,7 @@ async def test_with_a_node_of_the_previous_release_work_waits_in_the_app(tmp_pat
             ids = await send(old, jobs, "async_job", *numbered(8))
             await until(lambda: jobs.running == 2)
             await asyncio.sleep(0.3)  # Longer than an attempt waits before it is handed back to a newer node.
-            assert (await asyncio.to_thread(listed, old, jobs.name))[0]["attempts"] == 8
+            await soon(lambda: listed(old, jobs.name)[0]["attempts"] == 8, "the app holds all attempts")
             jobs.let_end()
             assert await results(old, ids) == numbered(8)
             assert await results(old, await send(old, jobs, "parent", 5)) == [5]

@@ -23,6 +23,7 @@ from holdfast import (
     last_progress,
     record_progress,
 )
+from holdfast._http.attempt_request import AttemptRequest
 from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
 from tests.system.http_apps import lambda_runtime
@@ -36,6 +37,8 @@ TIMED_OUT = 200, {"errorType": "Sandbox.Timedout", "errorMessage": "Task timed o
 QUICK = {"initial_interval": 0.01}
 shop = Service("shop", retry=RetryPolicy(**QUICK))
 effects: list[object] = []
+is_stuck = threading.Event()
+"""Set when an export has recorded its progress, and will not end by itself."""
 
 
 def mail() -> None:
@@ -65,6 +68,7 @@ async def export_async() -> None:
     effects.append(page)
     await record_progress(page + 1)
     if page < 2:
+        is_stuck.set()
         await asyncio.Event().wait()
 
 
@@ -72,7 +76,10 @@ def export_in_thread() -> None:
     page = last_progress(int, 0)
     effects.append(page)
     record_progress(page + 1)
-    while page < 2:  # Only the error of record_progress ends this thread.
+    if page == 2:
+        return
+    is_stuck.set()
+    while True:  # Only the error of record_progress ends this thread.
         time.sleep(0.01)
         record_progress(page + 1)
 
@@ -188,7 +195,16 @@ def test_a_step_that_runs_at_most_once_still_runs_after_its_request_was_throttle
 
 
 @pytest.mark.parametrize("in_thread", ["false", "true"])
-def test_progress_survives_the_functions_time_limit(node, platform, in_thread):
+def test_progress_survives_the_functions_time_limit(node, platform, in_thread, monkeypatch):
+    def cut_off_when_stuck(request, margin_seconds, cut_off=AttemptRequest._cut_off_steps):
+        """Hold back the time limit while a step is merely slow."""
+        if is_stuck.is_set():
+            is_stuck.clear()
+            cut_off(request, margin_seconds)
+        else:
+            request._deadline = request._loop.call_later(0.01, cut_off_when_stuck, request, margin_seconds)
+
+    monkeypatch.setattr(AttemptRequest, "_cut_off_steps", cut_off_when_stuck)
     platform.remaining_ms = 1_000
     node.done("call", "shop/export", in_thread)
     assert effects == [0, 1, 2]

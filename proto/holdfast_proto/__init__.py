@@ -1,4 +1,4 @@
-"""The wire formats: .proto files with their generated stubs, framing, HTTP/2, and the text forms of identifiers.
+"""The wire formats: .proto files with their generated stubs, framing, HTTP/2, identifiers, and invocation filters.
 
 The server packages and the SDK share this package, which imports nothing from either.
 """

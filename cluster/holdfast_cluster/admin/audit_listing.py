@@ -7,7 +7,6 @@ from collections.abc import Callable
 from copy import copy
 
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter, check_not_empty
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
@@ -17,6 +16,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty
 
 _EQUAL_FIELDS = ("caller", "operation", "service")
 

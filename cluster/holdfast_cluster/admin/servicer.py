@@ -49,7 +49,6 @@ from holdfast_cluster.admin.deployments.workers import (
     with_workerless_invocations,
 )
 from holdfast_cluster.admin.invocations.explanation import explain
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, check_not_empty
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
@@ -99,6 +98,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
 
 logger = logging.getLogger(__name__)
 

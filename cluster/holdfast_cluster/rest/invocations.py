@@ -13,7 +13,6 @@ from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocations.steering import ALREADY_RUNNING_STATUS, run_in_batches
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
@@ -23,6 +22,7 @@ from holdfast_cluster.rest.routes import Query, QueryParameter, Reply, RestReque
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType, is_command
+from holdfast_proto.invocation_filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
 
 ROUTES = Routes()
 BATCH_MAX = 1_000

@@ -30,13 +30,13 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, single_values
 from holdfast_cluster.admin.operations import Audit, Operation, RequestT, ResponseT
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.routing.admin_error import InvalidRequest, WrongShape
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission, strictest
 from holdfast_cluster.sql.query import Queries
+from holdfast_proto.invocation_filter import InvalidFilter, single_values
 
 T = TypeVar("T")
 

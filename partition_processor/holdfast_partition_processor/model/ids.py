@@ -20,6 +20,10 @@ from struct import Struct
 
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_partition_processor.model.flow import Flow
+from holdfast_proto.keys import hash_of
+from holdfast_proto.keys import idempotent_id as idempotent_id
+from holdfast_proto.keys import partition_key_of as partition_key_of
+from holdfast_proto.keys import workflow_id as workflow_id
 
 PARTITION_KEY_BYTES = 8
 UUID_BYTES = 16
@@ -36,29 +40,21 @@ def partition_of_id(invocation_id: bytes, partitions: int) -> int:
     return int.from_bytes(invocation_id[:PARTITION_KEY_BYTES], "big") * partitions >> 64
 
 
-@lru_cache(maxsize=4_096)
-def partition_key_of(service: str, key: str) -> int:
-    """Return the partition key of a virtual object or workflow. Cached, since calls to one key tend to repeat."""
-    return int.from_bytes(_hash(8, b"key", service, key), "big")
-
-
 def invocation_id_of(target: Target, idempotency_key: str | None, fresh: bytes) -> bytes:
     """Return the id for a new call to ``target``.
 
     ``fresh`` has 24 bytes: a random partition key, which is used for a target without a key, and a time-ordered unique
     part, which is used unless the id must be a hash.
     """
-    if target.key is not None:
-        routed = partition_key_of(target.service, target.key).to_bytes(8, "big")
-    elif idempotency_key is not None:
-        routed = _hash(8, b"idempotent", target.service, target.handler, idempotency_key)
-    else:
-        return fresh
+    if target.key is None:
+        if idempotency_key is None:
+            return fresh
+        return idempotent_id(target.service, None, target.handler, idempotency_key)
     if target.type is _WORKFLOW_RUN:
-        return routed + _hash(16, b"wf", target.service, target.key or "")
+        return workflow_id(target.service, target.key)
     if idempotency_key is not None:
-        return routed + _hash(16, b"ik", target.service, target.key or "", target.handler, idempotency_key)
-    return routed + fresh[8:]
+        return idempotent_id(target.service, target.key, target.handler, idempotency_key)
+    return partition_key_of(target.service, target.key).to_bytes(8, "big") + fresh[8:]
 
 
 @lru_cache(maxsize=4_096)
@@ -68,7 +64,7 @@ def limit_id(name: str) -> bytes:
     Names that are equal up to the first slash share a partition: a service and its handlers, or a scope and its limit
     keys.
     """
-    return _hash(8, b"limit", name.partition("/")[0]) + _hash(16, b"limit", name)
+    return hash_of(8, b"limit", name.partition("/")[0]) + hash_of(16, b"limit", name)
 
 
 def colocate_with_limit(fresh: bytes, flow: Flow | None, *, only_tight: bool = True) -> bytes:
@@ -84,20 +80,9 @@ def colocate_with_limit(fresh: bytes, flow: Flow | None, *, only_tight: bool = T
     return fresh
 
 
-def workflow_id(name: str, key: str) -> bytes:
-    """Return the id of the single run of a workflow key."""
-    return invocation_id_of(Target(name, "", key, HandlerType.WORKFLOW_RUN), None, b"")
-
-
-def idempotent_id(service: str, key: str | None, handler: str, idempotency_key: str) -> bytes:
-    """Return the id of the call with this idempotency key."""
-    kind = HandlerType.SERVICE if key is None else HandlerType.EXCLUSIVE
-    return invocation_id_of(Target(service, handler, key, kind), idempotency_key, b"")
-
-
 def schedule_id(name: str) -> bytes:
     """Return the id that routes to a schedule's partition. It has the form of an invocation id."""
-    return _hash(8, b"schedule", name) + _hash(16, b"schedule", name)
+    return hash_of(8, b"schedule", name) + hash_of(16, b"schedule", name)
 
 
 def record_fresh_id(producer: bytes, offset: int) -> bytes:
@@ -131,11 +116,3 @@ def derived_fresh_id(caller: bytes, completion_id: int, incarnation: int = 0) ->
     number = completion_id.to_bytes(4, "big")
     digest = hashlib.blake2b(b"call" + caller + number + incarnation.to_bytes(8, "big"), digest_size=16).digest()
     return digest[:8] + caller[8:14] + number[2:] + digest[8:]
-
-
-def _hash(size: int, domain: bytes, *parts: str) -> bytes:
-    data = domain
-    for part in parts:
-        raw = part.encode()
-        data += len(raw).to_bytes(4, "big") + raw
-    return hashlib.blake2b(data, digest_size=size).digest()

@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import re
 
-MARK = "\x1f"
-"""The separator around a scope: the ASCII unit separator, which does not occur in names that people write."""
+from holdfast_proto.keys import MARK as MARK
+from holdfast_proto.keys import split as split
+from holdfast_proto.keys import within as within
+
 _NAME = re.compile(r"[a-zA-Z0-9_.-]{1,36}")
 
 
@@ -34,16 +36,3 @@ def check(scope: str, limit_key: str) -> None:
             raise BadScope(f"the {what} {text[:80]!r} must have 1 to 36 letters, digits, dots, dashes and underscores")
     if limit_key.count("/") > 1:
         raise BadScope(f"the limit key {limit_key[:80]!r} has more than two parts")
-
-
-def within(scope: str, key: str) -> str:
-    """Return ``key`` in its stored form, prefixed with ``scope`` if there is one."""
-    return f"{MARK}{scope}{MARK}{key}" if scope else key
-
-
-def split(stored: str) -> tuple[str, str]:
-    """Split a stored key into its scope, which may be empty, and the key itself."""
-    if not stored.startswith(MARK):
-        return "", stored
-    scope, found, key = stored[1:].partition(MARK)
-    return (scope, key) if found else ("", stored)

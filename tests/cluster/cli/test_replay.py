@@ -10,9 +10,9 @@ import pytest
 
 from holdfast import ObjectContext, VirtualObject
 from holdfast.replaying import NotReplayable, check_journals
-from holdfast_cluster.admin.invocations.filter import InvocationFilter
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.invocations.journals import read_journals
+from holdfast_proto.invocation_filter import InvocationFilter
 from tests import app
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually

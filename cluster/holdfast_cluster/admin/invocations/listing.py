@@ -24,7 +24,6 @@ from typing import Any
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.filter import Condition, InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocations.view import invocation_message, status_of, summarize_wait
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt
@@ -37,6 +36,7 @@ from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.invocation_filter import Condition, InvalidFilter, InvocationFilter
 from holdfast_proto.text import attribute_text
 
 PAGE_DEFAULT = 100

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast_cluster.admin.invocations.filter import InvalidFilter, InvocationFilter
 from holdfast_cluster.admin.invocations.steering import refusal_of
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, Action
 from holdfast_cluster.routing.admin_error import InvalidRequest
@@ -14,6 +13,7 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.job import Job, JobItem
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter
 
 FILTER_BYTES_MAX = 64 * 1024
 KEY_CHARACTERS_MAX = 256

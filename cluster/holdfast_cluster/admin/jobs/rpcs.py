@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
-from holdfast_cluster.admin.invocations.filter import InvocationFilter
 from holdfast_cluster.admin.invocations.listing import Position, page_size
 from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
 from holdfast_cluster.admin.jobs.messages import check_request, filter_of, has_listed_ids, item_message, job_message
@@ -35,6 +34,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.invocation_filter import InvocationFilter
 
 CHANGE_JOB = "ChangeJob"
 """The name of the request with which a node creates or cancels a job on the leader of partition 0."""

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from holdfast_cluster.admin.documents import enum_name
-from holdfast_cluster.admin.invocations.filter import STATUSES, InvalidFilter, InvocationFilter
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import DurationType, now_ms
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
+from holdfast_proto.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -86,28 +86,20 @@ def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]
 
 
 def check_names(node: Connection, selection: InvocationFilter) -> None:
-    """Explain an empty selection: raise CommandFailed if it names a service, handler or deployment that does not exist.
-
-    One that was removed exists for as long as an invocation has it."""
+    """Explain an empty selection: raise CommandFailed if it names an unknown service, handler or deployment."""
     from holdfast_proto import admin_pb2
 
-    def is_unused(names: InvocationFilter) -> bool:
-        return not node.query(f"SELECT id FROM sys_invocation{names.where_clause()} LIMIT 1")[1]
-
-    service, handler, deployment = selection.service, selection.handler, selection.deployment
-    if service is not None or handler is not None:
-        registered = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
-        manifests = [each.manifest for each in registered if service in (None, each.manifest.name)]
-        if service is not None and not manifests and is_unused(InvocationFilter(service=service)):
-            raise CommandFailed(f"there is no service {service!r}; `holdfast services list` shows them", NOT_FOUND)
-        handlers = {each.name for manifest in manifests for each in manifest.handlers}
-        if handler not in {None, *handlers} and is_unused(InvocationFilter(service=service, handler=handler)):
-            owner = "no service has a" if service is None else f"service {service!r} has no"
-            raise CommandFailed(f"{owner} handler {handler!r}", NOT_FOUND)
-    if deployment is not None:
-        deployments = node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
-        if all(each.id != deployment for each in deployments) and is_unused(InvocationFilter(deployment=deployment)):
-            raise CommandFailed(f"there is no deployment {deployment!r}", NOT_FOUND)
+    handlers: dict[str, list[str]] = {}
+    deployments: list[str] = []
+    if selection.service is not None or selection.handler is not None:
+        services = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest()).services
+        handlers = {each.manifest.name: [handler.name for handler in each.manifest.handlers] for each in services}
+    if selection.deployment is not None:
+        listed = node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest())
+        deployments = [each.id for each in listed.deployments]
+    for users, message in selection.unregistered_names(handlers, deployments):
+        if not node.query(f"SELECT id FROM sys_invocation{users.where_clause()} LIMIT 1")[1]:
+            raise CommandFailed(message, NOT_FOUND)
     for name, value in selection.attributes:
         if value != value.strip():
             click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its spaces", err=True)

@@ -18,7 +18,6 @@ from uuid import uuid4
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.admin.invocations.filter import REPEATABLE, InvocationFilter
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NOTHING_CHANGED
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
 from holdfast_cluster.cli.common.durations import now_ms
@@ -27,6 +26,7 @@ from holdfast_cluster.cli.common.options import F, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, advice, print_json, printable
 from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
 from holdfast_cluster.cli.invocations import jobs
+from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.admin.invocations.filter import InvocationFilter
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
 from holdfast_cluster.cli.common.selection import check_names, matching_ids, newest
 from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations.timeline import read_detail
+from holdfast_proto.invocation_filter import InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -1,4 +1,4 @@
-"""The filter by which every interface selects invocations: the command line, REST, gRPC and the web UI.
+"""The filter by which every interface selects invocations: the command line, REST, gRPC, the web UI and the clients.
 
 ::
 
@@ -18,15 +18,16 @@ the deployment (the version of an app) on which it started.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, Literal, get_args
 
-from holdfast_partition_processor.model.scope import split as split_scope
+from holdfast_proto.keys import split as split_scope
 from holdfast_proto.quantity import BadQuantity, parse_duration
 
-UNFINISHED = ("scheduled", "pending", "ready", "running", "backing_off", "suspended", "paused")
+Unfinished = Literal["scheduled", "pending", "ready", "running", "backing_off", "suspended", "paused"]
+UNFINISHED: tuple[str, ...] = get_args(Unfinished)
 RESULTS = {"succeeded": "success", "failed": "failure"}
 """The two kinds of completed invocations, each with its value in the column ``completion_result``."""
 STATUSES = (*UNFINISHED, "completed", *RESULTS)
@@ -182,8 +183,7 @@ class InvocationFilter:
                 raise InvalidFilter(f"the filter {name!r} is not a duration: {error}") from None
 
         after_ms, before_ms = time_ms("since"), time_ms("until")
-        if after_ms is not None and before_ms is not None and after_ms >= before_ms:
-            raise InvalidFilter("the filter 'since' has to be longer ago than 'until'")
+        check_times(after_ms, before_ms)
         return InvocationFilter(
             service=single.get("service"),
             handler=single.get("handler"),
@@ -234,6 +234,31 @@ class InvocationFilter:
             parts.append(_search_sql(self.search))
         parts += [f"({condition}\n)" for condition in self.where]  # The line break ends a trailing comment.
         return f" WHERE {' AND '.join(parts)}" if parts else ""
+
+    def unregistered_names(
+        self, handlers: Mapping[str, Collection[str]], deployments: Collection[str]
+    ) -> Iterator[tuple[InvocationFilter, str]]:
+        """Yield a filter and an error message for each name that is not registered. ``handlers`` is by service.
+
+        A name that was removed exists for as long as an invocation has it, so the error holds only if nothing matches
+        its filter.
+        """
+        service, handler, deployment = self.service, self.handler, self.deployment
+        if service is not None and service not in handlers:
+            message = f"there is no service {service!r}; `holdfast services list` shows them"
+            yield InvocationFilter(service=service), message
+        offered = {each for name, own in handlers.items() if service in (None, name) for each in own}
+        if handler is not None and handler not in offered:
+            owner = "no service has a" if service is None else f"service {service!r} has no"
+            yield InvocationFilter(service=service, handler=handler), f"{owner} handler {handler!r}"
+        if deployment is not None and deployment not in deployments:
+            yield InvocationFilter(deployment=deployment), f"there is no deployment {deployment!r}"
+
+
+def check_times(after_ms: int | None, before_ms: int | None) -> None:
+    """Raise InvalidFilter if no time lies between the filters ``since`` and ``until``."""
+    if after_ms is not None and before_ms is not None and after_ms >= before_ms:
+        raise InvalidFilter("the filter 'since' has to be longer ago than 'until'")
 
 
 def check_not_empty(name: str, value: str | None) -> None:

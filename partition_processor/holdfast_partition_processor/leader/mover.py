@@ -319,6 +319,8 @@ class Mover:
         row = move.row
         if move.session is not None and not await self._fits(move, move.session):
             return
+        if not self._may_propose:  # A pause may have begun while the step waited for its turn or for the check.
+            return
         source = self._catalog().deployments.get(self._version_of(row) if self._is_waiting(row) else row.deployment)
         if source is None or not self._is_left(row) or self._old_worker_may_continue(row, source):
             return

@@ -119,6 +119,21 @@ async def test_nothing_moves_while_the_cluster_is_paused(f):
     await until(lambda: f.pin(1) == "dp_new")
 
 
+async def test_a_pause_that_begins_during_the_check_holds_the_move_back(f):
+    async def cluster_is_paused():
+        f.answer = f.fits
+        await f.apply(c.SetPartitionPaused(True))
+        return await f.fits()
+
+    f.answer = cluster_is_paused
+    await f.lose_attempt(1)
+    await until(lambda: f.checks)
+    await f.reviews()
+    assert f.pin(1) == "dp_old"
+    await f.apply(c.SetPartitionPaused(False))
+    await until(lambda: f.pin(1) == "dp_new")
+
+
 async def test_detached_steps_are_left_to_a_draining_worker_and_stopped_in_one_that_returns_later(f):
     f.processes[OLD] = [process(is_draining=True)]
     await f.lose_attempt(1, steps_may_run=True)

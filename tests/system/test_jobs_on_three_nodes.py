@@ -27,8 +27,8 @@ def test_each_invocation_is_restarted_once_across_a_fail_over(tmp_path: Path) ->
         failed = "SELECT id FROM sys_invocation WHERE completion_result = 'failure'"
         eventually(lambda: len(first.json("sql", failed)["rows"]) == CALLS, "all have failed")
 
-        def leader() -> str:
-            return str(first.json("cluster", "status")["partitions"][0]["leader"])
+        def leader() -> str:  # The command exits with 1 while any election goes on.
+            return str(first.cli("cluster", "status", "--json").json["partitions"][0]["leader"])
 
         driver = nodes.pop(eventually(leader, "partition 0 has a leader"))
         survivor = next(iter(nodes.values()))

@@ -109,6 +109,7 @@ async def test_the_status_does_not_pass_the_record_while_uploads_succeed(site, m
 async def test_the_status_leaves_out_the_times_of_the_record_whose_snapshots_have_expired(site, monkeypatch):
     async with site.node() as node:
         await flush(node)
+        await until(lambda: node.metadata.controller)  # The command exits with 1 until a node coordinates.
         assert (await site.run("cluster", "status", *address(node))).exit_code == 0
         report = pb.BackupStatus.FromString(await node.backup_admin.between_nodes[BACKUP_OF_NODE](b""))
 

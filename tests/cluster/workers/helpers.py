@@ -55,11 +55,21 @@ async def call(node: RealNode, target: str, *arguments: str) -> Any:
 
 @asynccontextmanager
 async def worker(node: RealNode, version: str, *services: Service, **options: Any) -> AsyncIterator[Endpoint]:
-    """Run a worker, from the moment at which the cluster lists it."""
+    """Run a worker, from the moment at which the cluster lists it and counts its version as served."""
     before = {each["name"] for each in await asyncio.to_thread(listed, node, version)}
+
+    def is_serving() -> bool:
+        # A short grace may end between the registration and the first session. Calls then go to another version until
+        # the node has noticed the worker.
+        return any(
+            {connected["name"] for connected in each["workers"]} - before and not each["vacant_since_ms"]
+            for each in node.json("workers", "list")["versions"]
+            if each["version"] == version
+        )
+
     endpoint = Endpoint(services, version=version, **{"connect": node.address, **options})
     async with endpoint.running():
-        await soon(lambda: {each["name"] for each in listed(node, version)} - before, f"a worker of {version}")
+        await soon(is_serving, f"a worker of {version}")
         yield endpoint
 
 

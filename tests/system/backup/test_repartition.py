@@ -71,7 +71,8 @@ def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts,
                     eventually(lambda: poll("cluster", "resume", *address), "the cluster resumes")
             wait_for_more(accepted, transfers_each)
         assert set(accepted) - may_be_lost <= resume_and_audit(cluster) <= set(accepted)
-        assert len(holdfast("cluster", "status", *address)["partitions"]) == counts[-1]
+        status = eventually(lambda: poll("cluster", "status", *address), "the cluster reports its status")
+        assert len(status["partitions"]) == counts[-1]
         with SyncLogClient(cluster.grpc) as log:
             assert next(iter(log.tail(0))).value == b"before"
         if len(counts) > 1:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.sdk.driver import Driver, MakeDriver
+from tests.steady_loop import pytest_asyncio_loop_factories  # noqa: F401
 
 
 @pytest.fixture

@@ -42,6 +42,12 @@ events: list[str] = []
 PATH = "/invoke/box/name"
 
 
+@pytest.fixture(autouse=True)
+def _no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An app hands back the attempt that meets a stall of the machine."""
+    monkeypatch.setattr("holdfast._handler.steps.execution.LAG_SECONDS", 600)
+
+
 @box.handler
 async def name(ctx: ObjectContext) -> str:
     return ctx.key
@@ -294,10 +300,11 @@ async def test_a_start_that_came_with_the_request_is_withdrawn_if_the_step_canno
 @pytest.mark.parametrize(("blocker", "last"), [("own", M.SUSPENSION), ("other", M.HAND_BACK)])
 async def test_a_step_that_has_waited_is_left_to_a_request_that_would_know_of_a_cancellation(pool, blocker, last):
     post_office, sent, limit = Service("post"), [], Limit(1) if pool == "limit" else None
+    loop = asyncio.get_running_loop()
 
     def mail(name: str) -> None:
         sent.append(name)
-        time.sleep(0.3)
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0.3), loop).result()  # The queue is timed on this clock.
 
     @post_office.handler
     async def one(ctx: Context) -> None:

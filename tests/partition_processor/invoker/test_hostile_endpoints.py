@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import struct
-import time
 
 import pytest
 from msgspec.structs import replace
@@ -30,6 +29,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.grpc_wire import MESSAGE_BYTES_MAX
 from holdfast_proto.session import MIB
+from tests.steady_loop import stall
 
 from .conftest import INPUT, NOW_MS, SETTINGS, Bench, deployment
 from .fake_endpoint import Connection, FakeEndpoint, Seen, end, error, frame, output, propose, run
@@ -272,7 +272,7 @@ async def test_a_pause_of_the_node_is_not_inactivity_of_the_endpoint(bench: Benc
 
     async def suspends(connection: Connection, seen: Seen) -> None:
         await bench.until(lambda: M.HALF_CLOSE in seen.codes())
-        time.sleep(1.1)  # noqa: ASYNC251 - the invoker is held up with it
+        stall(1.1)
         await connection.send((seen.id, frame(M.SUSPENSION, pb.SuspensionMessage(waiting_signals=[1]))))
 
     bench.set_options(HandlerOptions(inactivity_timeout_ms=10, abort_timeout_ms=10))

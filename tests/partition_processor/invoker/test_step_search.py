@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +11,7 @@ from holdfast_partition_processor.invoker import step_search
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.session import Limits, Session
+from tests.steady_loop import stall
 from tests.waiting import until
 
 ADDRESS = "app.test:9080"
@@ -142,7 +142,7 @@ async def test_a_stall_of_the_node_does_not_use_up_the_time_of_a_process(monkeyp
     monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 6 * step_search.POLL_SECONDS)
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 6 * step_search.POLL_SECONDS)
     search = Search(Process(), holder := Process())
-    time.sleep(7 * step_search.POLL_SECONDS)  # noqa: ASYNC251
+    stall(7 * step_search.POLL_SECONDS)
     await asyncio.sleep(step_search.POLL_SECONDS)
     holder.answer(has_steps=True)
     assert search.went_to == [holder.node]

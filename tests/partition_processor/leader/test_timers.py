@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Callable
 
 import pytest
@@ -39,7 +38,7 @@ class Fixture:
         self.service = TimerService(self.storage, self.clock_ms, self.submit, in_memory)
 
     def clock_ms(self) -> int:
-        return int(time.monotonic() * 1000) + self.shift_ms
+        return int(asyncio.get_running_loop().time() * 1000) + self.shift_ms
 
     def put(self, due_ms: int, timer: bytes) -> None:
         self.storage.put(TIMERS, b"", due_ms.to_bytes(8, "big") + timer, b"")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from itertools import count
 
 import pytest
@@ -11,6 +12,12 @@ from holdfast import Client, SyncClient
 from tests.system.site import Site, create
 
 _numbers = count()
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Use the real clock, as the node and the app do."""
+    return {"asyncio": asyncio.SelectorEventLoop}
 
 
 @pytest.fixture(scope="session")

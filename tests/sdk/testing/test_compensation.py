@@ -10,6 +10,7 @@ import pytest
 
 from holdfast import Context, Handler, IngressError, Service, TerminalError, saga
 from holdfast.testing import Engine, HandlerFailed
+from tests.waiting import until
 
 travel = Service("travel")
 world: list[str] = []
@@ -156,7 +157,7 @@ def try_to_book(what: str) -> None:
 
 
 def cancel_booking(what: str) -> None:
-    if what in world:
+    while what in world:  # How often crashes repeat a booking depends on the speed of its thread.
         world.remove(what)
 
 
@@ -221,11 +222,12 @@ async def test_running_step_ends_before_its_compensation_on_cancel() -> None:
 
 
 async def test_second_cancellation_stops_waiting_for_a_hung_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    hangs = threading.Event()
-    monkeypatch.setitem(globals(), "book_slowly", lambda what: hangs.wait(10))
+    has_begun, hangs = threading.Event(), threading.Event()
+    monkeypatch.setitem(globals(), "book_slowly", lambda what: has_begun.set() or hangs.wait(60))
     monkeypatch.setitem(globals(), "cancel_booking", lambda what: world.append("undone"))
     async with Engine([tour]) as engine:
         run = await engine.send(waits_for_a_room)
+        await until(has_begun.is_set)
         for _ in range(2):
             await asyncio.sleep(0.05)
             assert world == []

@@ -2,9 +2,10 @@
 
 ====================  =====================================================================================
 IngressError          the node refused the request; nothing was started. ``code`` is an HTTP status: 400 not
-                      understood, 404 no such service, handler or invocation, 412 the cluster was restored
+                      understood, 401 or 403 not allowed for this token, 404 no such service, handler or
+                      invocation, 409 not possible in the invocation's status, 412 the cluster was restored
                       while a producer ran, 413 too large, 422 idempotency key used with another body, 470 no
-                      result yet
+                      result yet, 501 a node runs an earlier release
 Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time; 429: the
                       service was overloaded until the timeout, and nothing was started
 CallTimeout           504: no result within the timeout; the invocation, if it was started, continues

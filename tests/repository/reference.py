@@ -29,6 +29,7 @@ API_MODULES = (
     "holdfast.asgi",
     "holdfast.aws_lambda",
     "holdfast.log",
+    "holdfast.replaying",
     "holdfast.telemetry",
 )
 NOTE = "<!-- Written by HOLDFAST_WRITE_DOCS=1 pytest tests/repository/test_reference.py: edit the code instead. -->\n"

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
+
+from google.protobuf.message import Message
 
 from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast_proto import admin_pb2 as admin
@@ -58,8 +60,13 @@ class Connection(Protocol):
     async def cancel(self, request: pb.AttachRequest) -> None:
         """Ask an invocation to end."""
 
-    async def find(self, request: admin.ListInvocationsRequest) -> admin.ListInvocationsResponse:
-        """List the invocations that match a filter."""
+    async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+        """Run an rpc of the Admin service, and return its response. ``safe_to_repeat`` allows a retry even if the node
+        may have received the request.
+        """
+
+    def now_ms(self) -> int:
+        """Return the current time, which is virtual in a test."""
         ...
 
     async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState:
@@ -144,8 +151,11 @@ class CodedConnection(Connection):
     async def cancel(self, request: pb.AttachRequest) -> None:
         await self._connection.cancel(request)
 
-    async def find(self, request: admin.ListInvocationsRequest) -> admin.ListInvocationsResponse:
-        return await self._connection.find(request)
+    async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+        return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
+
+    def now_ms(self) -> int:
+        return self._connection.now_ms()
 
     async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState:
         request.schedule.input = encode(self._codec, request.schedule.input)

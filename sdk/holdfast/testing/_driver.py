@@ -17,6 +17,8 @@ import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
+from google.protobuf.message import Message
+
 from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import check_size
 from holdfast._handler.diagnostics.failure import summarize_error
@@ -30,7 +32,7 @@ from holdfast.interceptor import Interceptor
 from holdfast.resources import Provider
 from holdfast.testing._app import EngineApp
 from holdfast.testing._clock import EngineClock
-from holdfast.testing._node import EngineNode
+from holdfast.testing._node import ADMIN_PREFIX, EngineNode
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
@@ -367,9 +369,11 @@ class EngineConnection(Connection):
     async def cancel(self, request: pb.AttachRequest) -> None:
         await self._driver.ask("Cancel", request)
 
-    async def find(self, request: admin.ListInvocationsRequest) -> admin.ListInvocationsResponse:
-        response: admin.ListInvocationsResponse = await self._driver.ask("ListInvocations", request)
-        return response
+    async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+        return await self._driver.ask(ADMIN_PREFIX + method, request)
+
+    def now_ms(self) -> int:
+        return self._driver.clock.now_ms()
 
     async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState:
         response: admin.ScheduleState = await self._driver.ask("PutSchedule", request)

@@ -14,8 +14,8 @@ from typing import Any, cast
 import grpc.aio
 
 from holdfast._client.ingress import ingress_error
+from holdfast.testing._admin import EngineAdmin
 from holdfast.testing._clock import EngineClock
-from holdfast_cluster.admin.invocations.listing import list_invocations
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
 from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
@@ -49,6 +49,8 @@ SEGMENT_BYTES = 1024 * 1024
 """Segments are small, because zero-filling them is the slowest part of a start."""
 PARTITION = 0
 """The only partition; a single node needs no more."""
+ADMIN_PREFIX = "Admin/"
+"""Marks the methods that `EngineAdmin` serves."""
 ATTEMPTS_MAX = 10
 """The default number of attempts. It is lower than production's 70, so that a bug in a handler does not flood the
 output.
@@ -74,7 +76,9 @@ class EngineNode:
         self._sessions = sessions
         self._failed = failed
         self._catalog = Catalog.of((), Settings(retry_max_attempts=ATTEMPTS_MAX))
-        self._invoker: Invoker | None = None
+        self.processors: dict[int, PartitionProcessor] = {}
+        self._invokers: dict[int, Invoker] = {}
+        self._admin = EngineAdmin(self.processors, self._invokers, lambda: self._catalog)
         self.process.run(self._start)
 
     def _start(self) -> None:
@@ -99,6 +103,7 @@ class EngineNode:
             on_fatal=self._failed,
             on_leader=self._router.changed,
         )
+        self.processors[PARTITION] = self._processor
         self._router.host(self._processor)
         options = IngressOptions(request_seconds_max=math.inf)
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
@@ -110,8 +115,8 @@ class EngineNode:
         options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.
 
         def invoker(host: InvokerHost) -> Invoker:
-            self._invoker = Invoker(host, self._sessions, lambda: self._catalog, options)
-            return self._invoker
+            self._invokers[PARTITION] = Invoker(host, self._sessions, lambda: self._catalog, options)
+            return self._invokers[PARTITION]
 
         return LeaderDuties(
             processor,
@@ -139,7 +144,7 @@ class EngineNode:
     def next_ms(self) -> int | None:
         """Return the due time of the next durable timer or step retry, if any."""
         due = [due_ms_of(key) for key, _ in self.storage.scan(t.TIMERS, b"", limit=1)]
-        return min(due + ([] if self._invoker is None else self._invoker.retries_due_ms()), default=None)
+        return min(due + [at for each in self._invokers.values() for at in each.retries_due_ms()], default=None)
 
     def paused(self) -> list[str]:
         """Describe each invocation that has used up its attempts, with its last error."""
@@ -174,8 +179,8 @@ class EngineNode:
                 answer.set_exception(error)
 
         def begin() -> None:
-            if isinstance(request, admin.ListInvocationsRequest):
-                work: Coroutine[Any, Any, Any] = list_invocations({PARTITION: self._processor}, 1, request)
+            if method.startswith(ADMIN_PREFIX):
+                work: Coroutine[Any, Any, Any] = self._admin.run(method.removeprefix(ADMIN_PREFIX), request)
             elif isinstance(request, admin.PutScheduleRequest | admin.ScheduleRequest):
                 work = self._change_schedule(request)
             elif method == "Stream":

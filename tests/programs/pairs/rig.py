@@ -316,7 +316,6 @@ class _Node(EngineNode):
         self._sync_seconds = scenario.sync_seconds
         self._rng = rng
         self.catalog_changed = asyncio.Event()
-        self.processors: dict[int, PartitionProcessor] = {}
         super().__init__(clock, disk, app, failed)
 
     def _start(self) -> None:

@@ -26,6 +26,7 @@ from holdfast import (
     HandlerCall,
     IngressError,
     Interceptor,
+    InvocationInfo,
     Keyed,
     ObjectContext,
     Proceed,
@@ -246,6 +247,11 @@ async def calls(address: str) -> None:
         handle = await client.send(deposit["ada"], 5, delay=timedelta(minutes=1))
         assert_type(await handle.result(), int)
         assert_type(handle.id, str)
+        assert_type(await handle.status(), InvocationInfo)
+        async for info in client.invocations(service=shop, handler=place, status=["paused", "completed"], since="1h"):
+            if info.status == "paused":
+                await client.resume(info.id, on="latest")
+        assert_type((await client.invocations_page(size=5, handler=deposit["ada"])).next_token, str | None)
         assert_type(await client.call_by_name("shop", "place", {"sku": "a"}, type=Receipt), Receipt)
         assert_type(await client.call_by_name("shop", "place", {"sku": "a"}), Any)
         assert_type(await client.attach(handle.id, int), int)
@@ -268,6 +274,8 @@ def calls_synchronously(address: str) -> None:
         assert_type(client.call(place, Order("a", 1)), Receipt)
         assert_type(client.send(total["ada"]).result(timeout=5), int)
         assert_type(client.attach(run["ada"]), str)
+        assert_type(client.status(run["ada"]).error, TerminalError | None)
+        assert_type(list(client.invocations(attributes={"cents": 5})), list[InvocationInfo])
         with client.ingest("orders.csv") as producer:
             producer.send(place, Order("a", 1), offset=0)
             producer.options(offset=1).send(deposit["ada"], 5)

@@ -1,0 +1,243 @@
+"""Inspects, lists and controls invocations, with the admin operations that the command line uses.
+
+A listing is ordered by creation time and id, which never change, and each page starts after the last invocation of the
+one before. So no invocation is repeated, and none that matches all along is skipped, whatever happens to the others.
+A page takes two requests: a query selects the ids, and ListInvocations describes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple, cast
+
+from google.protobuf.message import Message
+
+from holdfast._client.connection import Connection
+from holdfast._client.filters import filter_of
+from holdfast._client.ingress import BAD_REQUEST, NOT_FOUND
+from holdfast._values.target import ResultTarget, describe
+from holdfast._values.wire import from_failure
+from holdfast.ingress_errors import CallTimeout, IngressError, Unavailable
+from holdfast.management import InvocationFilters, InvocationInfo, InvocationPage, InvocationStatus
+from holdfast.retry_policy import Duration, point_ms, wait_ms
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import keys, protocol_pb2
+from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.invocation_filter import Created, InvocationFilter, quoted
+
+REQUEST_SECONDS_MAX = 60.0
+"""The deadline of a request, unless the client's timeout is shorter. A node waits 30 s for a partition's leader."""
+PAGE_DEFAULT = 100
+PAGE_MAX = 1_000
+"""The most ids that ListInvocations accepts."""
+NO_JOURNAL = 2**32 - 1
+"""With this ``journal_from``, GetInvocation returns no entries."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+_TOKEN = re.compile(r"([0-9]{1,15})-([0-9]{1,15})-(inv_[0-9a-zA-Z]{34})")
+
+
+class Management:
+    """The operations on invocations. Each raises IngressError, Unavailable and CallTimeout."""
+
+    def __init__(self, connection: Connection, timeout: Duration | None) -> None:
+        self._connection = connection
+        self._timeout = timeout
+
+    async def status(self, target: ResultTarget) -> InvocationInfo:
+        request = pb.GetInvocationRequest(id=_id_of(target), journal_from=NO_JOURNAL)
+        detail: pb.InvocationDetail = await self._ask_about(target, "GetInvocation", request, safe_to_repeat=True)
+        return _info_of(detail.invocation)
+
+    async def kill(self, target: ResultTarget) -> None:
+        await self._ask_about(target, "KillInvocation", pb.InvocationRequest(id=_id_of(target)), safe_to_repeat=False)
+
+    async def pause(self, target: ResultTarget) -> None:
+        await self._ask_about(target, "PauseInvocation", pb.InvocationRequest(id=_id_of(target)), safe_to_repeat=True)
+
+    async def resume(self, target: ResultTarget, on: str) -> None:
+        request = pb.ResumeInvocationRequest(id=_id_of(target), deployment=_deployment(on))
+        await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)
+
+    def listing(self, filters: InvocationFilters, token: str | None = None) -> Listing:
+        """Start a listing, or continue the one that returned ``token``. Raises TypeError and ValueError."""
+        started_ms, after = (self._connection.now_ms(), None) if token in (None, "") else _parse_token(token)
+        return Listing(self, filter_of(filters, started_ms), started_ms, after)
+
+    async def ask(self, method: str, request: Message, *, safe_to_repeat: bool = True) -> Any:
+        """Run an admin operation within the deadline, and return its response."""
+        seconds = REQUEST_SECONDS_MAX
+        if self._timeout is not None:
+            seconds = min(seconds, wait_ms(self._timeout, "timeout") / 1000)
+        try:
+            async with asyncio.timeout(seconds):
+                return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
+        except TimeoutError:
+            raise CallTimeout(f"no answer to {method} within {seconds:g} s; the node may still carry it out") from None
+
+    async def _ask_about(self, target: ResultTarget, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+        try:
+            return await self.ask(method, request, safe_to_repeat=safe_to_repeat)
+        except IngressError as error:
+            if error.code != NOT_FOUND or isinstance(target, str):
+                raise
+            raise IngressError(f"{describe(target)}: {error.message}", NOT_FOUND) from error
+
+
+class _Place(NamedTuple):
+    """An invocation's position in a listing."""
+
+    created_ms: int
+    id: str
+
+
+@dataclass
+class Listing:
+    """A listing in progress."""
+
+    management: Management
+    selection: InvocationFilter
+    started_ms: int
+    """The time to which the ages in the filters refer, on every page."""
+    after: _Place | None
+    """The end of the previous page."""
+
+    async def each(self) -> AsyncIterator[InvocationInfo]:
+        while True:
+            page = await self.next_page()
+            for info in page.invocations:
+                yield info
+            if page.next_token is None:
+                return
+
+    async def next_page(self, size: int = PAGE_MAX) -> InvocationPage:
+        if isinstance(size, bool) or not isinstance(size, int):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TypeError(f"size must be an int, got {size!r}")
+        if not 1 <= size <= PAGE_MAX:
+            raise ValueError(f"size must be from 1 to {PAGE_MAX:,}, got {size:,}")
+        places = await self._select(self._remaining(), size + 1)
+        if not places and self.after is None:
+            await self._check_names()
+        invocations = await self._describe(places[:size])
+        if len(places) <= size:
+            return InvocationPage(invocations, None)
+        self.after = places[size - 1]
+        return InvocationPage(invocations, f"{self.started_ms}-{self.after.created_ms}-{self.after.id}")
+
+    def _remaining(self) -> InvocationFilter:
+        if self.after is None:
+            return self.selection
+        created_ms, last = self.after
+        listed = f"{Created(created_ms, before=False).sql()} AND id <= {quoted(last)}"
+        unlisted = Created(created_ms + 1, before=True).sql(), f"NOT ({listed})"
+        return replace(self.selection, where=(*unlisted, *self.selection.where))
+
+    async def _select(self, selection: InvocationFilter, count: int) -> list[_Place]:
+        order = f"ORDER BY created_at DESC, id LIMIT {count}"
+        statement = f"SELECT created_at, id FROM sys_invocation{selection.where_clause()} {order}"
+        response: pb.QueryResponse = await self.management.ask("Query", pb.QueryRequest(statement=statement))
+        for missing in response.missing:
+            raise Unavailable(f"the invocations of partition {missing.partition} can't be listed: {missing.reason}")
+        return [_Place(point_ms(datetime.fromisoformat(at)), each) for at, each in json.loads(response.rows)]
+
+    async def _describe(self, places: list[_Place]) -> list[InvocationInfo]:
+        """Leave out the invocations that were purged, or have left the wanted statuses, since they were selected."""
+        found: dict[_Place, InvocationInfo] = {}
+        request = pb.ListInvocationsRequest(ids=[place.id for place in places], page_size=PAGE_MAX)
+        while places:
+            page: pb.ListInvocationsResponse = await self.management.ask("ListInvocations", request)
+            found.update((_Place(each.created_at_ms, each.id), _info_of(each)) for each in page.invocations)
+            request.page_token = page.next_page_token
+            if not page.next_page_token or len(found) >= len(places):
+                break
+        return [found[place] for place in places if place in found and self._has_wanted_status(found[place])]
+
+    def _has_wanted_status(self, info: InvocationInfo) -> bool:
+        wanted = self.selection.statuses
+        return not wanted or info.status in wanted or (info.completed and "completed" in wanted)
+
+    async def _check_names(self) -> None:
+        """Explain an empty listing: raise IngressError if its filter names something that does not exist."""
+        selection, ask = self.selection, self.management.ask
+        manifests: dict[str, ep.ServiceManifest] = {}
+        deployments: list[str] = []
+        if selection.service is not None or selection.handler is not None:
+            services: pb.ListServicesResponse = await ask("ListServices", pb.ListServicesRequest())
+            manifests = {each.manifest.name: each.manifest for each in services.services}
+        if selection.deployment is not None:
+            listed: pb.ListDeploymentsResponse = await ask("ListDeployments", pb.ListDeploymentsRequest())
+            deployments = [each.id for each in listed.deployments]
+        handlers = {name: [handler.name for handler in each.handlers] for name, each in manifests.items()}
+        for users, message in selection.unregistered_names(handlers, deployments):
+            if not await self._select(users, 1):
+                raise IngressError(message, NOT_FOUND)
+        named = manifests.get(selection.service or "")
+        if selection.key is not None and named is not None and named.type == ep.SERVICE:
+            raise IngressError(f"the filter 'key' can't match: service {named.name!r} has no keys", BAD_REQUEST)
+
+
+def _parse_token(token: object) -> tuple[int, _Place]:
+    found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+    if found is None:
+        raise ValueError(f"token must be the next_token of a page, got {token!r:.80}")
+    return int(found[1]), _Place(int(found[2]), found[3])
+
+
+def _id_of(target: ResultTarget) -> str:
+    match target:
+        case str():
+            return target
+        case protocol_pb2.WorkflowTarget():
+            return encode_invocation_id(keys.workflow_id(target.workflow_name, target.workflow_key))
+        case _:
+            key = target.service_key if target.HasField("service_key") else None
+            raw = keys.idempotent_id(target.service_name, key, target.handler_name, target.idempotency_key)
+            return encode_invocation_id(raw)
+
+
+def _deployment(on: object) -> str:
+    advice = f'on must be "keep", "latest" or the id of a deployment, got {on!r:.80}'
+    if not isinstance(on, str):
+        raise TypeError(advice)
+    if not on:
+        raise ValueError(advice)
+    return on
+
+
+def _info_of(item: pb.Invocation) -> InvocationInfo:
+    status = pb.InvocationStatus.Name(item.status).lower()
+    if item.status == pb.COMPLETED:
+        status = "failed" if item.failed else "succeeded"
+    scope, key = keys.split(item.key)
+    return InvocationInfo(
+        id=item.id,
+        service=item.service,
+        handler=item.handler,
+        key=key if item.HasField("key") else None,
+        scope=scope or None,
+        idempotency_key=item.idempotency_key or None,
+        status=cast("InvocationStatus", status),
+        waiting_for=tuple(item.waiting_for),
+        attempt=item.attempt,
+        last_failure=item.last_failure or None,
+        error=from_failure(item.failure) if item.failed else None,
+        attributes=dict(item.attributes),
+        deployment=item.deployment_id or None,
+        created_at=_time(item.created_at_ms) or _EPOCH,
+        scheduled_for=_time(item.scheduled_for_ms),
+        next_retry_at=_time(item.next_retry_at_ms),
+        deadline_at=_time(item.deadline_at_ms),
+        completed_at=_time(item.completed_at_ms),
+    )
+
+
+def _time(at_ms: int) -> datetime | None:
+    """Convert a field in which 0 means none. A delay may end after the last year that a datetime can hold."""
+    return _EPOCH + timedelta(milliseconds=min(at_ms, _TIME_MS_MAX)) if at_ms else None

@@ -1,0 +1,100 @@
+"""The values with which clients inspect and list invocations; see `Client.status` and `Client.invocations`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal, TypeAlias, TypedDict
+
+from holdfast.context import Attribute
+from holdfast.errors import TerminalError
+from holdfast.handler import Handler, Keyed
+from holdfast.retry_policy import When
+from holdfast.service import Service
+from holdfast.virtual_object import VirtualObject
+from holdfast.workflow import Workflow
+from holdfast_proto.invocation_filter import Unfinished
+
+InvocationStatus: TypeAlias = Literal[Unfinished, "succeeded", "failed"]
+_StatusFilter: TypeAlias = Literal[InvocationStatus, "completed"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InvocationInfo:
+    """The state of an invocation at one moment. Its times are in UTC. ``client.attach(info.id)`` returns its result."""
+
+    id: str
+    service: str
+    handler: str
+    key: str | None
+    """The key of its object or workflow."""
+    scope: str | None
+    """The scope of that key."""
+    idempotency_key: str | None
+    status: InvocationStatus
+    """One of scheduled, pending, ready, running, backing_off, suspended, paused, succeeded and failed. An invocation
+    that was cancelled or killed has failed.
+    """
+    waiting_for: tuple[str, ...]
+    """What it waits for, in words for people."""
+    attempt: int
+    """The number of its latest attempt. Each start of the handler counts, also after a suspension."""
+    last_failure: str | None
+    """The error of the last failed attempt, while the invocation is unfinished."""
+    error: TerminalError | None
+    """The error with which it has failed."""
+    attributes: Mapping[str, str]
+    deployment: str | None
+    """The id of the deployment that it is pinned to."""
+    created_at: datetime
+    scheduled_for: datetime | None
+    """The end of its delay."""
+    next_retry_at: datetime | None
+    deadline_at: datetime | None
+    completed_at: datetime | None
+
+    @property
+    def completed(self) -> bool:
+        """Whether it has succeeded or failed."""
+        return self.status in ("succeeded", "failed")
+
+
+@dataclass(frozen=True, slots=True)
+class InvocationPage:
+    """A page of `Client.invocations_page`."""
+
+    invocations: list[InvocationInfo]
+    """The newest first. A page may be short, or even empty, and still have a next one."""
+    next_token: str | None
+    """The ``token`` for the next page, or None on the last one."""
+
+
+class InvocationFilters(TypedDict, total=False):
+    """The filters of ``holdfast invocations list``. An invocation must match all that are given.
+
+    To match everything, leave a filter out: None and empty values are refused.
+    """
+
+    service: str | Service | VirtualObject | Workflow
+    handler: str | Handler[..., Any] | Keyed[..., Any]
+    """A handler object also selects its service, and its key if it has one, as in ``deposit["ada"]``."""
+    key: str
+    """The key of an object or workflow. A key in a scope matches only together with ``scope``."""
+    scope: str
+    deployment: str
+    """The id of the deployment that the invocation is pinned to."""
+    status: _StatusFilter | Iterable[_StatusFilter]
+    """Any of these values of `InvocationInfo.status`. ``"completed"`` stands for succeeded and failed."""
+    attributes: Mapping[str, Attribute]
+    """Search attributes, all of which must match; see `Context.set_attributes`."""
+    id: str | Iterable[str]
+    """Any of up to 1,000 invocation ids."""
+    since: When
+    """Created at most this long ago, or at or after this timezone-aware datetime."""
+    until: When
+    """Created more than this long ago, or before this timezone-aware datetime."""
+    search: str
+    """Text to find in the target, id, idempotency key or failure."""
+    where: str | Iterable[str]
+    """SQL conditions on ``sys_invocation``, all of which must hold."""

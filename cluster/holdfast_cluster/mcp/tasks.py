@@ -54,6 +54,8 @@ _ENDED_FROM_OUTSIDE = ("cancelled", "killed")
 IDLE_ENTRIES_MAX = 32
 _IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.SLEEP})
 """The journal entries of a handler that has only waited. A journal of more than `IDLE_ENTRIES_MAX` counts as work."""
+IDLE_CHECKS_MAX, IDLE_CHECK_SECONDS = 50, 0.1
+"""How often, and at which interval, a running handler is asked about until it has either worked or begun to wait."""
 _NO_JOURNAL = 2**32 - 1
 """A journal index beyond the end, with which GetInvocation returns only the invocation's row."""
 
@@ -196,11 +198,20 @@ class Tasks:
         await self.node.reject_awakeable(ingress.RejectAwakeableRequest(awakeable_id=question.id, message=reason))
 
     async def has_begun_work(self, task: Task) -> bool:
-        """Return whether the journal has, or may have, an entry that stands for an effect."""
+        """Return whether the call has had, or may have had, an effect.
+
+        A step begins before its entry is stored. So a running handler counts as idle only once it is seen to wait.
+        """
         request = admin.GetInvocationRequest(id=task.invocation_id, page_size=IDLE_ENTRIES_MAX)
-        detail = await self.node.invocation(request)
-        is_whole = len(detail.journal) == detail.invocation.journal_size
-        return not is_whole or any(entry.type not in _IDLE_ENTRIES for entry in detail.journal)
+        for _ in range(IDLE_CHECKS_MAX):
+            detail = await self.node.invocation(request)
+            types = {entry.type for entry in detail.journal}
+            if len(detail.journal) != detail.invocation.journal_size or not types <= _IDLE_ENTRIES:
+                return True
+            if detail.invocation.status != admin.RUNNING or detail.awaiting or MessageType.SLEEP in types:
+                return False
+            await asyncio.sleep(IDLE_CHECK_SECONDS)
+        return True
 
     async def cancel(self, task: Task) -> None:
         await self.node.cancel(ingress.AttachRequest(invocation_id=task.invocation_id))

@@ -52,6 +52,11 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         return self.clock.now
 
 
+def clock_ms_of(loop: asyncio.AbstractEventLoop) -> Callable[[], int]:
+    """Return the loop's clock in milliseconds, for code that otherwise reads the real one."""
+    return lambda: int(loop.time() * 1000)
+
+
 def stall(seconds: float) -> None:
     """Block the running loop, and let its clock show it."""
     loop = asyncio.get_running_loop()

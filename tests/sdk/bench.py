@@ -30,6 +30,7 @@ from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.session import Limits, SessionStream
 from holdfast_proto.session import Session as NodeSession
+from tests.steady_loop import clock_ms_of
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
 HEADERS = [pb.Header(key="h", value="v")]
@@ -147,6 +148,7 @@ class Bench:
         self.threads = WorkerThreads(loop, "bench", 4)
         self.steps = StepExecutor(loop, self.threads)
         handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
+        around.setdefault("monotonic_ms", clock_ms_of(loop))
         self.app = Session(handlers, AttemptEnvironment(loop, self.steps, self.threads, **around), "app")
         self.node = NodeSession(Limits(log_level=logging.INFO), "node")
         self.calls = 0

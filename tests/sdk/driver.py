@@ -29,6 +29,7 @@ from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, decode_frames, 
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_awakeable_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from tests.steady_loop import clock_ms_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -130,6 +131,7 @@ class Driver:
             steps,
             self.handler_threads,
             lambda: self.now_ms,
+            monotonic_ms=clock_ms_of(self._loop),
             suspends_eagerly=suspends_eagerly,
         )
 

@@ -19,6 +19,7 @@ from holdfast_proto.framing import PROTOCOL_VERSION, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.session import FLUSH_BYTES_MAX, MIB, Limits, SessionStream
 from holdfast_proto.session import Session as NodeSession
+from tests.steady_loop import clock_ms_of
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
 MANY = 80
@@ -103,7 +104,9 @@ class Pair:
         loop = asyncio.get_running_loop()
         self.limits = limits
         self.threads = WorkerThreads(loop, "pair", 4)
-        around = AttemptEnvironment(loop, StepExecutor(loop, self.threads), self.threads)
+        around = AttemptEnvironment(
+            loop, StepExecutor(loop, self.threads), self.threads, monotonic_ms=clock_ms_of(loop)
+        )
         handlers = {(s.name, h.name): h for s in (echo, box) for h in s.handlers.values()}
         self.sdk = Session(handlers, around, "sdk")
         self.node = NodeSession(limits, "node")

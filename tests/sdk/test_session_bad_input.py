@@ -21,6 +21,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2_grpc import EndpointStub
 from holdfast_proto.framing import FRAME_BYTES_MAX, PROTOCOL_VERSION, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
+from tests.steady_loop import clock_ms_of
 
 GOOD, BAD = 1, 2  # stream ids
 HELLO = ep.Hello(session_version=1, stream_credit_bytes=1 << 20, session_credit_bytes=1 << 20, frame_bytes_max=1 << 20)
@@ -88,7 +89,7 @@ def threads() -> Iterator[list[WorkerThreads]]:
 def make_session(threads: list[WorkerThreads]) -> Session:
     loop = asyncio.get_running_loop()
     threads.append(WorkerThreads(loop, "bad", 2))
-    around = AttemptEnvironment(loop, StepExecutor(loop, threads[-1]), threads[-1])
+    around = AttemptEnvironment(loop, StepExecutor(loop, threads[-1]), threads[-1], monotonic_ms=clock_ms_of(loop))
     handlers = {("greeter", handler.name): handler for handler in greeter.handlers.values()}
     return Session(handlers, around, "sdk")
 

@@ -539,9 +539,9 @@ async def test_the_file_is_compacted_after_a_large_deletion(tmp_path: Path) -> N
     while store.file_bytes > largest // 10:
         index += 1
         for storage in (store, reference):
-            storage.put(STATE, b"kept", b"%d" % index, b"2")
+            storage.put(STATE, b"kept", b"%06d" % index, b"2")
         store.write_back(index)
-        assert next(iter(store.scan(STATE, b"kept"))) == (b"2", b"2")
+        assert next(iter(store.scan(STATE, b"kept"))) == (b"000002", b"2")
         await asyncio.sleep(0.01)
     reference.put(STATE, b"kept", b"a", b"1")
     assert digest(store) == digest(reference)

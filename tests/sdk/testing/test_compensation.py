@@ -210,11 +210,21 @@ async def test_running_step_ends_before_its_compensation(handler: Handler[[], No
         assert world == []
 
 
-async def test_running_step_ends_before_its_compensation_on_cancel() -> None:
+async def test_running_step_ends_before_its_compensation_on_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_begun, hotel_answers = threading.Event(), threading.Event()
+
+    def book_when_answered(what: str) -> None:
+        has_begun.set()
+        hotel_answers.wait(60)
+        world.append(what)
+
+    monkeypatch.setitem(globals(), "book_slowly", book_when_answered)
     async with Engine([tour]) as engine:
         run = await engine.send(waits_for_a_room)
-        await asyncio.sleep(0.02)
+        await until(has_begun.is_set)
         await engine.cancel(run.id)
+        await asyncio.sleep(0.05)  # Time for a compensation that would not wait.
+        hotel_answers.set()
         with pytest.raises(TerminalError, match="cancelled"):
             await run.result()
         await asyncio.sleep(0.1)

@@ -41,6 +41,8 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.APPEND_LIST: pb.AppendListCommandMessage,
     M.TRIM_LIST: pb.TrimListCommandMessage,
     M.READ_LIST: pb.ReadListCommandMessage,
+    M.ACQUIRE_PERMIT: pb.AcquirePermitCommandMessage,
+    M.RELEASE_PERMIT: pb.ReleasePermitCommandMessage,
 }
 assert COMMAND_MESSAGES.keys() == set(filter(is_command, M)), "every command code has a message"
 

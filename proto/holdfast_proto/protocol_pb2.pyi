@@ -1041,6 +1041,8 @@ class CallCommandMessage(_message.Message):
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    MAY_BE_REFUSED_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1055,8 +1057,14 @@ class CallCommandMessage(_message.Message):
     """Holdfast's addition: the concurrent task of the handler that makes the call; 0 for the main task. It is the same in
     whatever order tasks proceed, and its top 16 bits grow with the order in which they were created.
     """
+    may_be_refused: _builtins.bool
+    """Holdfast's addition: a target that can't be resolved fails the call, not the attempt"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
+    @_builtins.property
+    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Holdfast's addition: the limits under whose held permits the call is made"""
+
     def __init__(
         self,
         *,
@@ -1072,10 +1080,12 @@ class CallCommandMessage(_message.Message):
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
         task: _builtins.int = ...,
+        held: _abc.Iterable[_builtins.str] | None = ...,
+        may_be_refused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -1508,6 +1518,91 @@ class ReadListCommandMessage(_message.Message):
 Global___ReadListCommandMessage: _TypeAlias = ReadListCommandMessage  # noqa: Y015
 
 @_typing.final
+class AcquirePermitCommandMessage(_message.Message):
+    """Waits for a permit of the limit `name`, which the invocation then holds until ReleasePermit or its end.
+    0x7F50, completed by 0xFB50 (permit_index or failure)
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    INDEXES_FIELD_NUMBER: _builtins.int
+    RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    limit: _builtins.str
+    """the limit with its numbers, as in StepLimit"""
+    timeout_ms: _builtins.int
+    """the longest wait; with 0, only a permit that is free is taken"""
+    indexes: _builtins.int
+    """if not 0, the permit's index must be below this"""
+    result_completion_id: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        limit: _builtins.str = ...,
+        timeout_ms: _builtins.int | None = ...,
+        indexes: _builtins.int = ...,
+        result_completion_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms", "indexes", b"indexes", "limit", b"limit", "name", b"name", "result_completion_id", b"result_completion_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
+
+Global___AcquirePermitCommandMessage: _TypeAlias = AcquirePermitCommandMessage  # noqa: Y015
+
+@_typing.final
+class ReleasePermitCommandMessage(_message.Message):
+    """Gives up a permit, or the wait for it. The permit passes on when the work that is listed here has ended.
+    0x7F51
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACQUISITION_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    acquisition: _builtins.int
+    """the completion id of the AcquirePermit"""
+    name: _builtins.str
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """all steps that began under the permit; their threads may outlive their results"""
+
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the steps whose results are still to come"""
+
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the invocation_id_notification_idx of the calls whose results are still to come"""
+
+    def __init__(
+        self,
+        *,
+        acquisition: _builtins.int = ...,
+        steps: _abc.Iterable[_builtins.int] | None = ...,
+        awaited: _abc.Iterable[_builtins.int] | None = ...,
+        calls: _abc.Iterable[_builtins.int] | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquisition", b"acquisition", "awaited", b"awaited", "calls", b"calls", "name", b"name", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasePermitCommandMessage: _TypeAlias = ReleasePermitCommandMessage  # noqa: Y015
+
+@_typing.final
 class ListRange(_message.Message):
     """The result of ReadList. The items are not in the journal: they precede it in ListItems frames, see endpoint.proto."""
 
@@ -1634,12 +1729,15 @@ class Notification(_message.Message):
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     STATE_KEYS_FIELD_NUMBER: _builtins.int
     LIST_RANGE_FIELD_NUMBER: _builtins.int
+    PERMIT_INDEX_FIELD_NUMBER: _builtins.int
     DROPPED_BYTES_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
     invocation_id: _builtins.str
+    permit_index: _builtins.int
+    """Holdfast extension"""
     dropped_bytes: _builtins.int
     """as in GetEagerStateCommandMessage"""
     details: _builtins.bytes
@@ -1668,16 +1766,17 @@ class Notification(_message.Message):
         invocation_id: _builtins.str = ...,
         state_keys: Global___StateKeys | None = ...,
         list_range: Global___ListRange | None = ...,
+        permit_index: _builtins.int = ...,
         dropped_bytes: _builtins.int = ...,
         details: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["completion_id", "signal_id", "signal_name"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["void", "value", "failure", "invocation_id", "state_keys", "list_range"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["void", "value", "failure", "invocation_id", "state_keys", "list_range", "permit_index"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...

@@ -27,6 +27,7 @@ from uuid import UUID
 
 from holdfast.exception_type import ExceptionType
 from holdfast.handler import Handler
+from holdfast.hold import Hold
 from holdfast.limit import Limit
 from holdfast.retry_policy import Duration, RetryPolicy, When
 from holdfast.serde import Serde
@@ -275,6 +276,24 @@ class CallOptions(ABC):
     def send(self, handler: Handler[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Sent:
         """Start a handler with these options; see `Context.send`."""
 
+    @overload
+    def call_by_name(
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = ..., type: type[T]
+    ) -> CallFuture[T]: ...
+    @overload
+    def call_by_name(
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = ...
+    ) -> CallFuture[Any]: ...
+    def call_by_name(
+        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+    ) -> CallFuture[Any]:
+        """Call a handler with these options; see `Context.call_by_name`."""
+        raise NotImplementedError
+
+    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+        """Start a handler with these options; see `Context.send_by_name`."""
+        raise NotImplementedError
+
 
 class Context(ABC):
     """The context of a `Service` handler, and the base class of all other contexts."""
@@ -408,6 +427,23 @@ class Context(ABC):
         handler is equally durable.
         """
 
+    @overload
+    def hold(self, limit: Limit | str, /, *, timeout: Duration | None = None) -> Hold[int]: ...
+    @overload
+    def hold(self, limit: Limit | str, /, *, one_of: Sequence[T], timeout: Duration | None = None) -> Hold[T]: ...
+    def hold(self, limit: Limit | str, /, *, one_of: Any = None, timeout: Duration | None = None) -> Hold[Any]:
+        """Run a block with a permit of a named limit, as with a semaphore that the whole cluster shares::
+
+            async with ctx.hold(Limit(3, "printers")) as index:  # 0, 1 or 2; no other holder has it
+                await ctx.run(print_on, index)
+                await ctx.sleep("5m")
+
+        The permit is kept across sleeps, calls and retries. It passes on when the block is left or the invocation ends
+        in any way, and the steps and calls of the block have ended. With ``one_of``, the block gets one of those items
+        instead of the index. Raises TerminalError (408) if no permit is free within ``timeout``.
+        """
+        raise NotImplementedError
+
     # ---------------------------------------------------------------- other handlers
 
     @overload
@@ -434,6 +470,32 @@ class Context(ABC):
     @abstractmethod
     def send(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> Sent:
         """Start an invocation of a handler without waiting for its result."""
+
+    @overload
+    def call_by_name(
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = ..., type: type[T]
+    ) -> CallFuture[T]: ...
+    @overload
+    def call_by_name(
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = ...
+    ) -> CallFuture[Any]: ...
+    def call_by_name(
+        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+    ) -> CallFuture[Any]:
+        """Call a handler that this program can't import, like `call`::
+
+            balance = await ctx.call_by_name("account", "deposit", 100, key="ada", type=int)
+
+        ``body`` is sent as JSON, bytes unchanged, None as no body; the result is decoded as ``type``. Raises
+        TerminalError (404) if no such handler is registered. Options: ``ctx.options(...).call_by_name(...)``.
+        """
+        raise NotImplementedError
+
+    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+        """Like `call_by_name`, without waiting for the result. If no such handler is registered, the attempt fails and
+        is retried, since no result could report that.
+        """
+        raise NotImplementedError
 
     @abstractmethod
     def options(

@@ -15,6 +15,7 @@ from holdfast_partition_processor.machine.invocation.attributes import ATTRIBUTE
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 
 # ---------------------------------------------------------------- declared input and output
@@ -185,7 +186,7 @@ def _decompress(encoding: str, body: bytes, bytes_max: int) -> bytes:
 # The headers form the start of the handler's Input command. Serialized protobuf messages can be concatenated, so each
 # header is encoded as an InputCommandMessage of its own and cached: most requests have mostly the same headers.
 
-NOT_FORWARDED = (b"connection", b"host", b"idempotency-key", b"idempotency-expires")
+NOT_FORWARDED = (b"connection", b"host", b"idempotency-key", b"idempotency-expires", PASSED_HEADER.encode())
 SECRETS = (b"authorization", b"cookie", b"proxy-authorization")
 """Headers that are neither stored nor shown to operators, unless the handler or its service opts in."""
 SECRETS_METADATA = "holdfast.headers"
@@ -229,7 +230,7 @@ class InputHeaders:
 
 def of_grpc(headers: Iterable[tuple[str, str]], allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
     """Encode the headers of a gRPC call as the start of an Input command, omitting `SECRETS` that are not allowed."""
-    hidden = {name.decode() for name in SECRETS if name not in allowed_secrets}
+    hidden = {PASSED_HEADER, *(name.decode() for name in SECRETS if name not in allowed_secrets)}
     found = [pb.Header(key=name, value=value) for name, value in headers if name not in hidden]
     return pb.InputCommandMessage(headers=found).SerializeToString()
 

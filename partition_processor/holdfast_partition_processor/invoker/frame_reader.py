@@ -13,7 +13,14 @@ import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, FlowRefused, ResolvedHandler
+from holdfast_partition_processor.catalog.catalog import (
+    Catalog,
+    CatalogError,
+    FlowRefused,
+    ResolvedHandler,
+    UnknownHandler,
+    UnknownService,
+)
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.limit_owners import check_step
 from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
@@ -29,10 +36,19 @@ from holdfast_partition_processor.machine.journal.validation import (
     parse_recurring,
     validate,
 )
-from holdfast_partition_processor.model.command import ParsedFrame, Pause, ResolvedCall, StoredFrame
+from holdfast_partition_processor.model.command import (
+    Failure,
+    HandlerType,
+    ParsedFrame,
+    Pause,
+    ResolvedCall,
+    StoredFrame,
+    Target,
+)
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Invocation, Suspicion
-from holdfast_partition_processor.model.release import KEPT_CALLS_FORMAT
+from holdfast_partition_processor.model.release import KEPT_CALLS_FORMAT, REFUSED_CALLS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -50,7 +66,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.session import PROTOCOL_VIOLATION
 
 BAD_CALL, UNKNOWN_TARGET = 400, 404
-_LISTS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST)))
+_ONLY_IN_SESSIONS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.ACQUIRE_PERMIT, M.RELEASE_PERMIT)))
 _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
@@ -114,7 +130,7 @@ class FrameReader(msgspec.Struct, eq=False):
     running: dict[int, ep.Running] | None = None  # By step, what a crash would be blamed on; None without any report.
     _is_acquitted: bool = False
     _awaiting_frames: int = 0  # AwaitingOn frames since the last other activity.
-    _has_step_limits: bool = False  # One of the steps has requested a permit.
+    _has_step_limits: bool = False  # One of the steps, or the handler, has requested a permit.
     _has_output: bool = False
     _completions: dict[int, int] = {}
     """By completion id, the type of the command that announced it. For a step whose outcome was proposed, the value is
@@ -264,15 +280,22 @@ class FrameReader(msgspec.Struct, eq=False):
         """Resolve the callee, so that the log records its target and options as of this moment."""
         self._read_command(received, frame, flags)
         message = frame.message
-        self.has_called = self.has_called or type(message) is pb.CallCommandMessage
+        is_awaited = type(message) is pb.CallCommandMessage
+        self.has_called = self.has_called or is_awaited
         idempotency_key = message.idempotency_key if message.HasField("idempotency_key") else None
         catalog, caller = self.catalog(), self.resolved.deployment
         try:
             call = catalog.call_of(message, idempotency_key, may_be_empty=self.protocol > 0)
         except CatalogError as error:
+            if is_awaited and message.may_be_refused and not self.behind(REFUSED_CALLS_FORMAT):
+                return ParsedFrame(frame.type, frame.body, _refused_call(message, error), message)
             what = f"it calls {message.service_name[:80]}/{message.handler_name[:80]}: {error.message}"
             status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
             raise self._refused(received, frame.type, what, status, message.name) from error
+        own = self.invocation.flow
+        if is_awaited and (message.held or (own is not None and own.held)):
+            held = tuple(dict.fromkeys((*(() if own is None else own.held), *message.held)))
+            call = replace(call, flow=replace(call.flow or Flow(), held=held))
         versions_differ = catalog.ramps or catalog.varying_inputs or catalog.newer_fields
         is_kept = versions_differ and catalog.keeps_call(caller, call.target)
         if is_kept and not self.behind(KEPT_CALLS_FORMAT):
@@ -282,15 +305,8 @@ class FrameReader(msgspec.Struct, eq=False):
         return ParsedFrame(frame.type, frame.body, call, message)
 
     def _read_step_limit(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
-        message, catalog, target = frame.message, self.catalog(), self.invocation.target
-        latest = catalog.services.get(target.service)
-        is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
-        try:
-            flow = catalog.flows.of_step(message.limit, is_latest=is_latest) if message.limit else None
-            if flow is not None:
-                check_step(catalog, self.resolved.deployment, flow.uses[0].name)
-        except BadFlow as error:
-            raise InvalidFrame(f"StepLimit: {error}") from error
+        message, target = frame.message, self.invocation.target
+        flow = self._declared_limit("StepLimit", message.limit) if message.limit else None
         if flow is not None and message.HasField("weight"):
             self._check_weight(flow.uses[0].name)
         if not message.thread_runs and not self.stream.on_step_limit(message.step, is_request=bool(message.limit)):
@@ -299,15 +315,34 @@ class FrameReader(msgspec.Struct, eq=False):
             self._has_step_limits = True
             frame = replace(frame, resolved=ResolvedCall(target, flow=flow))
         if message.thread_runs:
-            if not (self.invocation.permits_held or self.invocation.steps or self._has_step_limits):
+            row = self.invocation
+            if not (row.permits_held or row.steps or row.is_under_holds or self._has_step_limits):
                 return None  # There is no permit to retain.
             received.running_threads.append(message.step)
         return frame
 
+    def _read_acquisition(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self._read_command(received, frame, flags)
+        self._has_step_limits = self.has_called = True  # Like a callee, the holder may need this attempt's permits.
+        flow = self._declared_limit("AcquirePermit", frame.message.limit)
+        return replace(frame, resolved=ResolvedCall(self.invocation.target, flow=flow))
+
+    def _declared_limit(self, frame_name: str, declaration: str) -> Flow:
+        """Return the limit that a frame names, with its current numbers."""
+        catalog = self.catalog()
+        latest = catalog.services.get(self.invocation.target.service)
+        is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
+        try:
+            flow = catalog.flows.of_step(declaration, is_latest=is_latest)
+            check_step(catalog, self.resolved.deployment, flow.uses[0].name)
+        except BadFlow as error:
+            raise InvalidFrame(f"{frame_name}: {error}") from error
+        return flow
+
     def _check_weight(self, limit: str) -> None:
         """Refuse a weight under a limit that the handler holds. Its step could queue behind calls that wait for it."""
         flow = self.invocation.flow
-        if flow is not None and any(use.name == limit for use in flow.uses):
+        if flow is not None and (limit in flow.held or any(use.name == limit for use in flow.uses)):
             problem = f"a step has a weight under the limit {limit}, which its handler is under too"
             refused = FrameRefused(BAD_CALL, f"{problem}; put that limit only on the step")
             refused.failed = replace(refused.failed, then=Pause())
@@ -416,6 +451,12 @@ class FrameReader(msgspec.Struct, eq=False):
         return FrameRefused(status, f"the endpoint's frame was refused: {what}", related)
 
 
+def _refused_call(message: pb.CallCommandMessage, error: CatalogError) -> ResolvedCall:
+    target = Target(message.service_name, message.handler_name, None, HandlerType.SERVICE)
+    code = UNKNOWN_TARGET if isinstance(error, UnknownService | UnknownHandler) else BAD_CALL
+    return ResolvedCall(target, refusal=Failure(code, error.message))
+
+
 def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:
     problem = "is used twice" if number else "is not set; they count from 1"
     return InvalidFrame(f"{M(code).name}: {field} {number} {problem}")
@@ -449,6 +490,7 @@ _READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | No
     M.CALL: FrameReader._read_call,
     M.ONE_WAY_CALL: FrameReader._read_call,
     M.STEP_LIMIT: FrameReader._read_step_limit,
+    M.ACQUIRE_PERMIT: FrameReader._read_acquisition,
     M.STEP_REPORT: FrameReader._read_step_report,
     M.STEP_START: FrameReader._read_step_start,
     M.STEP_PROGRESS: FrameReader._read_step_progress,
@@ -461,4 +503,6 @@ _KINDS_IN_SESSIONS = {
     int(code): (code in RECURRING, _READERS.get(code), is_command(code)) for code in (*RULES, *PARSERS)
 }
 """For each type of frame that is stored: whether it recurs, its reader, and whether it is a command."""
-_KINDS_FOR_RESTATE = {code: kind for code, kind in _KINDS_IN_SESSIONS.items() if code < _SIGNAL and code not in _LISTS}
+_KINDS_FOR_RESTATE = {
+    code: kind for code, kind in _KINDS_IN_SESSIONS.items() if code < _SIGNAL and code not in _ONLY_IN_SESSIONS
+}

@@ -139,7 +139,7 @@ class LimitMaintenance:
                 self._requeue(limit, waiter, use, to, key)
 
     def _requeue(self, limit: bytes, waiter: Waiter, use: Use, priority: int, key: str) -> None:
-        again = TakeLimit(limit, waiter.id, use, priority, key, waiter.counts, waiter.step, waiter.weight)
+        again = TakeLimit(limit, waiter.id, use, priority, key, waiter.counts, waiter.step, waiter.weight, waiter.hold)
         with suppress(NotLeader):  # The waiter stays where it is, and the next leader promotes it.
             self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
 

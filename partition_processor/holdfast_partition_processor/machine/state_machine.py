@@ -52,16 +52,18 @@ from holdfast_partition_processor.machine.jobs import (
     apply_run_job_item,
 )
 from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
+from holdfast_partition_processor.machine.limits.hold_release import apply_release_permits, apply_return_hold
+from holdfast_partition_processor.machine.limits.holds import apply_hold_answered, apply_lend_hold
 from holdfast_partition_processor.machine.limits.permits import (
     apply_change_limit,
     apply_leave_limit,
+    apply_release_hold,
     apply_retain_permit,
     apply_settle_limit,
     apply_take_limit,
     serve_freed_limits,
 )
 from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
-from holdfast_partition_processor.machine.limits.retained_permits import apply_release_permits
 from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
@@ -168,6 +170,10 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.QueuedCallFound: apply_queued_call_found,
     c.RetainPermit: apply_retain_permit,
     c.SettleLimit: apply_settle_limit,
+    c.HoldAnswered: apply_hold_answered,
+    c.ReleaseHold: apply_release_hold,
+    c.LendHold: apply_lend_hold,
+    c.ReturnHold: apply_return_hold,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
     PutJob: apply_put_job,

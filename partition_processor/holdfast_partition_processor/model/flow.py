@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import msgspec
 
+from holdfast_partition_processor.model.hold import HoldRequest
+
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
 PRIORITY_RESUMED = 0
 """The priority of an invocation that has already run. It precedes all other priorities."""
@@ -144,6 +146,7 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limit_key: str = ""  # The limit key within the scope.
     deadline_ms: int = 0  # The invocation is stopped if it has not ended within this time; 0 for never.
     on_failure: FailureHandler | None = None
+    held: tuple[str, ...] = ()  # The limits whose permits its callers hold for this call; see `model.hold`.
 
 
 class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -171,6 +174,7 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     paced_us: int = 0  # With a burst size, the time until which evenly spaced starts are used up, in microseconds.
     wake_ms: int = 0  # The due time of the limit's timer; 0 if it has none.
     paused_until_ms: int = 0  # Until then nothing that counts toward a rate starts, because a step has asked for it.
+    held: bytes = b""  # A bit for each index that a hold has, in little-endian order.
 
     @property
     def limit(self) -> Limit:
@@ -187,6 +191,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counts: bool  # Whether it counts toward the rate, as a first start or a retry does.
     step: int = 0  # The completion id of the waiting step; 0 for the invocation itself.
     weight: int | None = None  # As in `TakeLimit`.
+    hold: HoldRequest | None = None  # As in `TakeLimit`.
 
 
 class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):

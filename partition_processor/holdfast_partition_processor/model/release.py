@@ -46,7 +46,10 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         PutJob, AddJobItems, AdvanceJobPart, c.RunJobItem, DeleteJob, RecordAudit,
         c.SetPartitionPaused, c.SettleLimit,
     ),
-    4: (c.SetVersionUse, c.MoveInvocation),
+    4: (
+        c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold,
+        c.SetVersionUse, c.MoveInvocation,
+    ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -61,7 +64,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
     ),
     2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
     3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT,),
-    4: (),
+    4: (M.ACQUIRE_PERMIT, M.RELEASE_PERMIT),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
@@ -90,6 +93,10 @@ RESULT_IN_JOURNAL_FORMAT = 4
 """From this format on, OUTPUT holds a result only after the journal, which ends with it, is purged."""
 INPUT_DIGEST_FORMAT = 4
 """Introduced `Invocation.input_digest`."""
+HOLDS_FORMAT = 4
+"""Introduced holds, and `Flow.held`."""
+REFUSED_CALLS_FORMAT = 4
+"""Introduced `ResolvedCall.refusal`."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -120,6 +127,8 @@ def required_format(command: c.Command) -> int:
             return 3
         case c.EditState(clear_lists=[_, *_]):
             return 3
+        case c.TakeLimit(hold=hold) if hold is not None:
+            return HOLDS_FORMAT
         case c.TakeLimit(weight=int()) | c.LimitTaken(weight=int()):
             return 3
         case c.Ingest(message=message):
@@ -147,6 +156,8 @@ def flow_format(flow: Flow | None) -> int:
     """Return the earliest format whose readers understand all of ``flow``."""
     if flow is None:
         return 1
+    if flow.held:
+        return HOLDS_FORMAT
     return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else 2
 
 
@@ -184,6 +195,8 @@ def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:
         return 3
     call = frame.resolved
+    if call is not None and call.refusal is not None:
+        return REFUSED_CALLS_FORMAT
     if call is not None and call.deployment:
         return KEPT_CALLS_FORMAT
     if call is not None and call.flow is not None:

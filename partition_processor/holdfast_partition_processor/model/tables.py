@@ -44,6 +44,8 @@ LIMIT_FAIR_SHARES   limit id                 priority, hash of fairness key  Fai
 LIMIT_RULE_BOOK     b""                      one fixed name                  LimitRules that this partition applies
 STEP_DECLARATIONS   b""                      limit id                        StepDeclaration
 RETAINED_PERMITS    b""                      invocation id, step u32         names of limits, for each thread
+LIMIT_HOLDERS       limit id                 index u32                       Holder
+LEFT_HOLDS          invocation id            ticket u64, lender's id         LeftHold
 JOBS                b""                      job id                          Job
 JOB_IDS             b""                      job id                          invocation ids, while it is selecting
 JOB_PARTS           b""                      job id                          JobPart
@@ -76,6 +78,7 @@ from holdfast_partition_processor.model.flow import (
     StepDeclaration,
     Waiter,
 )
+from holdfast_partition_processor.model.hold import Holder, LeftHold
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import Job, JobItem, JobPart
 from holdfast_partition_processor.model.schedule import Schedule
@@ -257,6 +260,8 @@ STEP_DECLARATIONS: Table[StepDeclaration] = Table("step_declarations", StepDecla
 RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table(
     "retained_permits", tuple[tuple[str, ...], ...], Division.SUB_ID
 )
+LIMIT_HOLDERS: Table[Holder] = Table("limit_holders", Holder, Division.GROUP_ID)
+LEFT_HOLDS: Table[LeftHold] = Table("left_holds", LeftHold, Division.GROUP_ID)
 JOBS: Table[Job] = Table("jobs", Job, Division.REWRITTEN)
 JOB_IDS: Table[bytes] = Table("job_ids", bytes, Division.CATALOG)
 JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart, Division.REWRITTEN)
@@ -272,6 +277,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     OUTBOX, DEDUP, DEPLOYMENTS, OVERRIDES, META, LARGE_READS, SCHEDULES, LOGS, ATTRIBUTES,
     STREAMS, EXPIRING, DOCUMENTS, LIMIT_RULES, LIMITS, LIMIT_QUEUE,
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS, STEP_RECORDS,
+    LIMIT_HOLDERS, LEFT_HOLDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
     RUN_COUNTS, PRODUCER_GAPS,
@@ -406,6 +412,7 @@ class TimerKind(IntEnum):
     LIMIT = 9  # The id is a limit's, which may be able to grant permits again.
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
     DEADLINE = 13  # Stops an invocation that has not ended.
+    HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for detached steps.
     EXPIRE_PROMISE = 14  # The id is a hash of the promise's key; see `machine.objects.promises`.
 
 

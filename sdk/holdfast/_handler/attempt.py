@@ -866,7 +866,7 @@ class Attempt:
     def _finish(self, outcome: Outcome) -> None:
         assert self._context is not None
         unstarted = self._context.new_steps
-        names = ", ".join([step.name for step in unstarted if not step.is_settled]) if unstarted else ""
+        names = ", ".join([step.name for step in unstarted if not (step.is_settled or step.after)]) if unstarted else ""
         if names and outcome.error is None:
             logger.warning(
                 "%s returned without awaiting %s, so the step did not run. Write %s",
@@ -876,6 +876,7 @@ class Attempt:
             )
         failure = issue_output(self._definition, self._invocation, self._journal, outcome)
         if isinstance(failure, BaseException):
+            self._journal.retract()
             self._stop(failure)
             return
         if self._journal.signals is not None or self._journal.notifications:

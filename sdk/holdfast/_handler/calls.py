@@ -15,20 +15,23 @@ from google.protobuf.message import Message
 
 from holdfast._handler.clock import NodeClock
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.hold_blocks import HOLD_BLOCKS, open_blocks
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.named_target import NamedTarget
 from holdfast._handler.open_calls import SAGA_BLOCK, CalleeId, OpenCall, OpenCalls
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
 from holdfast._values.fields import Arguments
+from holdfast._values.passed_headers import passed_on
 from holdfast._values.target import checked_handler, result_target
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
 from holdfast.context import CallOptions, Future, Sent
 from holdfast.errors import TerminalError, UsageError
 from holdfast.handler import Handler, HandlerDefinition, HandlerType
 from holdfast.retry_policy import When, point_ms, wait_ms
-from holdfast.serde import Serde
+from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
@@ -45,6 +48,7 @@ class Calls(msgspec.Struct, eq=False):
     _runner: Runner
     _open: OpenCalls
     _node: NodeClock
+    _passed: dict[str, str] | None = None  # The headers for all calls; None until the first.
 
     # ---------------------------------------------------------------- results of existing invocations
 
@@ -98,24 +102,58 @@ class Calls(msgspec.Struct, eq=False):
             invocation_id_notification_idx=id_number,
             result_completion_id=number,
         )
+        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
+        return self._issue_call(message, replayed, definition.path, definition.output, cancel_abandoned)
+
+    def call_by_name(
+        self,
+        target: NamedTarget,
+        output: Serde[Any],
+        idempotency_key: str | None,
+        headers: Mapping[str, str] | None,
+        cancel_abandoned: bool | None,
+    ) -> Any:
+        self._journal.check()
+        message = pb.CallCommandMessage(
+            **target.fields(),
+            idempotency_key=idempotency_key,
+            headers=self._headers(headers),
+            invocation_id_notification_idx=self._journal.completion_id(),
+            result_completion_id=self._journal.completion_id(),
+            may_be_refused=True,
+        )
+        return self._issue_call(message, target.body, target.path, output, cancel_abandoned)
+
+    def _issue_call(
+        self, message: pb.CallCommandMessage, value: Any, path: str, output: Serde[Any], cancel_abandoned: bool | None
+    ) -> Any:
+        journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
         if task := current_task_path():
             message.task = task
-        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
-        journal.command(_CALL, message, depth=2, value=replayed)
+        if HOLD_BLOCKS.get():
+            for block in open_blocks():
+                message.held.append(block.limit)
+                block.calls.append((id_number, number))
+        journal.command(_CALL, message, depth=3, value=value)
         invocation_id = self._runner.future(wire.decode_invocation_id)
-        future = self._runner.future(wire.value_decoder(definition.output, f"the result of {definition.path}"))
+        future = self._runner.future(wire.value_decoder(output, f"the result of {path}"))
         future.invocation_id_future = invocation_id
         if cancel_abandoned is None:
             cancel_abandoned = self._definition.cancel_abandoned
         task = self._runner.task_serial
-        call = OpenCall(self._open, definition.path, future, invocation_id, task, SAGA_BLOCK.get(), cancel_abandoned)
+        call = OpenCall(self._open, path, future, invocation_id, task, SAGA_BLOCK.get(), cancel_abandoned)
         journal.wait(id_number, CalleeId(journal, call))
         journal.wait(number, call)
         self._open.add(call)
         return future
 
     def _headers(self, headers: Mapping[str, str] | None) -> list[pb.Header] | None:
-        trace = self._invocation.trace
+        passed, trace = self._passed, self._invocation.trace
+        if passed is None:
+            passed = self._passed = passed_on(self._definition.passed_headers, self._invocation.raw_headers)
+        if passed:
+            given = {name.lower() for name in headers or ()}
+            headers = {**{name: value for name, value in passed.items() if name not in given}, **(headers or {})}
         if trace is not None:
             headers = {**trace.headers, **(headers or {})}
         return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else None
@@ -168,12 +206,28 @@ class Calls(msgspec.Struct, eq=False):
             headers=self._headers(headers),
             invocation_id_notification_idx=number,
         )
+        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
+        return self._issue_send(message, replayed)
+
+    def send_by_name(
+        self, target: NamedTarget, delay: When | None, idempotency_key: str | None, headers: Mapping[str, str] | None
+    ) -> Sent:
+        self._journal.check()
+        message = pb.OneWayCallCommandMessage(
+            **target.fields(),
+            invoke_time=self._invoke_time_ms(delay),
+            idempotency_key=idempotency_key,
+            headers=self._headers(headers),
+            invocation_id_notification_idx=self._journal.completion_id(),
+        )
+        return self._issue_send(message, target.body)
+
+    def _issue_send(self, message: pb.OneWayCallCommandMessage, value: Any) -> Sent:
         if task := current_task_path():
             message.task = task
-        replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
-        journal.command(MessageType.ONE_WAY_CALL, message, value=replayed)
+        self._journal.command(MessageType.ONE_WAY_CALL, message, depth=2, value=value)
         invocation_id = self._runner.future(wire.decode_invocation_id)
-        journal.wait(number, invocation_id)
+        self._journal.wait(message.invocation_id_notification_idx, invocation_id)
         return SentCall(invocation_id)
 
     def _invoke_time_ms(self, delay: When | None) -> int:
@@ -207,14 +261,32 @@ class OptionsForCalls(CallOptions):
         self._cancel_abandoned = cancel_abandoned
 
     def call(self, handler: Handler[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._delay is not None:
-            raise TerminalError("delay is for send, not for call: sleep before the call, or send")
+        self._check_call()
         return self._calls.call(handler, args, kwargs, self._idempotency_key, self._headers, self._cancel_abandoned)
 
     def send(self, handler: Handler[..., Any], /, *args: Any, **kwargs: Any) -> Sent:
+        self._check_send()
+        return self._calls.send(handler, args, kwargs, self._delay, self._idempotency_key, self._headers)
+
+    def call_by_name(
+        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+    ) -> Any:
+        self._check_call()
+        target, output = NamedTarget(service, handler, key, body), as_serde(type)
+        return self._calls.call_by_name(target, output, self._idempotency_key, self._headers, self._cancel_abandoned)
+
+    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+        self._check_send()
+        target = NamedTarget(service, handler, key, body)
+        return self._calls.send_by_name(target, self._delay, self._idempotency_key, self._headers)
+
+    def _check_call(self) -> None:
+        if self._delay is not None:
+            raise TerminalError("delay is for send, not for call: sleep before the call, or send")
+
+    def _check_send(self) -> None:
         if self._cancel_abandoned is not None:
             raise UsageError(f"cancel_abandoned is for call, not for send, which nothing waits for, in {caller()}")
-        return self._calls.send(handler, args, kwargs, self._delay, self._idempotency_key, self._headers)
 
 
 class SentCall(Sent):

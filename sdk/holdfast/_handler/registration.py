@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from holdfast._handler.interception import check_interceptors
+from holdfast._values.passed_headers import checked_names
 from holdfast.errors import DefinitionError
 from holdfast.handler import (
     HANDLER_TYPES,
@@ -112,6 +113,7 @@ class ServiceBase:
         definition = HandlerDefinition(self.name, self.type, type, function, name, options, serdes, frame.f_locals)
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
+        definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
         own = check_interceptors(options.get("interceptors", ()), definition.path)
         definition.interceptors = (*self._interceptors, *own)
         retention = options.get("stream_retention", self.options.get("stream_retention"))

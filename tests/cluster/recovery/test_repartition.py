@@ -26,6 +26,7 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import FORMAT_VERSION, Attach, ResponseSink
 from holdfast_partition_processor.model.division import Family
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.hold import Hold, Holder, LeftHold
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 from holdfast_partition_processor.model.job import JobItem, JobPart, JobProgress, PartStage
 from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
@@ -242,6 +243,8 @@ def test_rows_follow_their_invocation_or_reach_all_children(tmp_path):
         (t.ATTRIBUTES, t.attribute_group("customer", "ada"), sortable, b""),
         (t.LOGS, sortable, bytes(4), t.LoggedLines(b"line", 1)),
         (t.LARGE_READS, sortable, bytes(4), 3),
+        (t.LIMIT_HOLDERS, id, bytes(4), Holder(id, 1, 1)),
+        (t.LEFT_HOLDS, id, bytes(8), LeftHold(Hold("bank", 1, 1, index=0), has_ended=True)),
         (t.RETAINED_PERMITS, b"", id + bytes(4), (("bank",),)),
     ]
     shared = [

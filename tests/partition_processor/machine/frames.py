@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from holdfast._values.wire import to_attributes
 from holdfast_partition_processor.model.command import HandlerType, ResolvedCall, StoredFrame, Target
+from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
@@ -56,6 +57,9 @@ def frame_of(words: list[str], names: Names) -> StoredFrame:
     if isinstance(message, pb.CallCommandMessage | pb.OneWayCallCommandMessage) and "unresolved" not in arguments:
         retention = int(options.get("completion", 0)), int(options.get("journal", 0))
         resolved = ResolvedCall(target_of(arguments[1]), *retention)
+    if isinstance(message, pb.AcquirePermitCommandMessage):
+        use = Use(message.name, Limit(int(options.get("at-once", 1))))
+        resolved = ResolvedCall(target_of("greeter/greet"), flow=Flow((use,)))
     return StoredFrame(code, message.SerializeToString(), resolved)
 
 
@@ -210,6 +214,16 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
         lambda a, o, n: pb.ReadListCommandMessage(
             key=a[0].encode(), result_completion_id=int(a[1]), **{name: int(o[name]) for name in o}
         ),
+    ),
+    "acquire": (
+        M.ACQUIRE_PERMIT,
+        lambda a, o, n: pb.AcquirePermitCommandMessage(
+            name=a[0], result_completion_id=int(a[1]), timeout_ms=int(o["timeout"]) if "timeout" in o else None
+        ),
+    ),
+    "release": (
+        M.RELEASE_PERMIT,
+        lambda a, o, n: pb.ReleasePermitCommandMessage(acquisition=int(a[0]), calls=map(int, a[1:])),
     ),
     "eager": (M.GET_EAGER_STATE, _eager),
     "eager-keys": (

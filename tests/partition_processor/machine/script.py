@@ -35,6 +35,7 @@ from holdfast_partition_processor.model.action import (
 )
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.hold import FIRST_TICKET
 from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
@@ -467,6 +468,18 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "withdraw": lambda world, words: c.WithdrawAttempt(*world.attempt(words[0])),
     "find-queued": lambda world, words: c.FindQueuedCall(world.attempt(words[0])[0], *world.attempt(words[0])[:2]),
     "queued-found": lambda world, words: c.QueuedCallFound(*world.attempt(words[0])[:2]),
+    "hold-answered": lambda world, words: c.HoldAnswered(
+        world.id_of(words[0]), limit_id(words[1]), FIRST_TICKET + int(words[2]), int(words[3])
+    ),
+    "release-hold": lambda world, words: c.ReleaseHold(
+        limit_id(words[1]), int(words[3]), world.id_of(words[0]), FIRST_TICKET + int(words[2])
+    ),
+    "lend-hold": lambda world, words: c.LendHold(
+        world.id_of(words[0]), world.id_of(words[1]), FIRST_TICKET + int(words[2]), words[3]
+    ),
+    "return-hold": lambda world, words: c.ReturnHold(
+        world.id_of(words[0]), world.id_of(words[1]), FIRST_TICKET + int(words[2])
+    ),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),

@@ -130,6 +130,10 @@ class Formatter:
             case "completed_commands":
                 which = int.from_bytes(sub, "big") if len(sub) == 4 else _signal(sub)
                 return f"{self._name(t.from_sortable_id(group))} {which}"
+            case "limit_holders":
+                return f"index {int.from_bytes(sub, 'big')}"
+            case "left_holds":
+                return self._name(group)
             case "run_counts":
                 return sub.hex()
             case "running":

@@ -35,6 +35,8 @@ GOOD = {
     "append": ["append", "log", "x", "y"],
     "trim": ["trim", "log", "keep=1"],
     "read-list": ["read-list", "log", "1"],
+    "acquire": ["acquire", "lock", "1"],
+    "release": ["release", "1"],
     "eager": ["eager", "a", "1"],
     "eager-keys": ["eager-keys", "a"],
     "promise": ["promise", "p", "1"],

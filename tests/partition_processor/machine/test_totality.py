@@ -11,6 +11,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
@@ -114,9 +115,26 @@ messages = st.one_of(
         st.sampled_from((-(2**63), -1, 0, 1, 2**63 - 1)),
         st.integers(0, 4),
     ),
+    st.builds(
+        lambda number, timeout_ms: (
+            MessageType.ACQUIRE_PERMIT,
+            pb.AcquirePermitCommandMessage(result_completion_id=number, timeout_ms=timeout_ms),
+        ),
+        st.integers(0, 4),
+        st.sampled_from((None, 0, 1, 2**64 - 1)),
+    ),
+    st.builds(
+        lambda number, work: (
+            MessageType.RELEASE_PERMIT,
+            pb.ReleasePermitCommandMessage(acquisition=number, steps=work, awaited=work, calls=work),
+        ),
+        st.integers(0, 4),
+        st.lists(st.integers(0, 4), max_size=2),
+    ),
     st.just((MessageType.OUTPUT, pb.OutputCommandMessage(failure=pb.Failure()))),
     st.just((MessageType.END, pb.EndMessage())),
 )
+tickets = st.integers(FIRST_TICKET, FIRST_TICKET + 2) | numbers
 resolved_call = st.builds(
     lambda kind: c.ResolvedCall(c.Target("s", "h", None, kind)), st.sampled_from([c.HandlerType.SERVICE])
 )
@@ -159,6 +177,11 @@ message_commands = st.one_of(
     st.builds(
         c.TakeLimit, limit_ids, ids, uses, numbers, texts, st.booleans(), st.just(0) | numbers, st.none() | numbers
     ),
+    st.builds(c.TakeLimit, limit_ids, ids, uses, numbers, step=tickets, hold=st.builds(HoldRequest, numbers, numbers)),
+    st.builds(c.HoldAnswered, ids, limit_ids, tickets, numbers | st.just(c.Failure(408, "no permit"))),
+    st.builds(c.ReleaseHold, limit_ids, numbers, ids, tickets),
+    st.builds(c.LendHold, ids, ids, tickets, texts),
+    st.builds(c.ReturnHold, ids, ids, tickets),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),

@@ -137,6 +137,8 @@ _DETAILS: Mapping[int, re.Pattern[str]] = {
             MessageType.ATTACH_INVOCATION,
             MessageType.GET_INVOCATION_OUTPUT,
             MessageType.SET_ATTRIBUTES,
+            MessageType.ACQUIRE_PERMIT,
+            MessageType.ACQUIRE_PERMIT_COMPLETION,
         ),
         _WHOLE,
     ),

@@ -32,6 +32,7 @@ from holdfast_partition_processor.leader.mover import Mover, Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id
+from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
@@ -45,6 +46,8 @@ from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 INVOCATIONS_MAX = 50
 CAUSES_MAX = 20
 """Limit on the causes listed for one invocation, which may wait for thousands of calls."""
+HOLDERS_MAX = 10
+"""Limit on the holders listed for one limit, and on the permits listed for one invocation."""
 _IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 
@@ -63,10 +66,13 @@ def explain(
     node.
     """
 
+    def limit_tables(name: str) -> TableReader | None:
+        partition = partitions.get(partition_of_id(limit_id(name), count))
+        return None if partition is None else partition.storage
+
     def limit(name: str) -> LimitState | None:
-        row_key = limit_id(name)
-        partition = partitions.get(partition_of_id(row_key, count))
-        return None if partition is None else partition.storage.get(t.LIMITS, b"", row_key)
+        storage = limit_tables(name)
+        return None if storage is None else storage.get(t.LIMITS, b"", limit_id(name))
 
     explanation = pb.Explanation()
     only_cause: dict[bytes, bytes] = {}  # For each invocation with a single cause, the invocation that it waits for.
@@ -84,12 +90,13 @@ def explain(
         if stay is not None and found.status is Status.COMPLETED:
             stay = None  # The mover has not looked at it again yet.
         all_causes = _causes(partition, number, found, attempt, limit, lacks)
+        all_causes = (each for cause in all_causes for each in _with_holders(cause, limit_tables))
         if stay is not None:  # Retries and resumptions don't help it, but a timer or a queue still applies.
             all_causes = chain([_stranded_cause(found, stay)], all_causes if found.status in _IDLE else ())
         causes = list(islice(all_causes, CAUSES_MAX))
         explained = explanation.invocations.add(
             invocation=invocation_message(found, number, [], attempt),
-            causes=[_cause_message(cause) for cause in (*causes, *_ending_causes(found))],
+            causes=[_cause_message(cause) for cause in (*causes, *_ending_causes(found), *_held_permits(found))],
             more_causes=sum(1 for _ in all_causes),
         )
         if found.cancelled_ms and found.status is not Status.COMPLETED and stay is None:
@@ -180,6 +187,7 @@ class Cause(msgspec.Struct, frozen=True):
     since_ms: int
     remedy: str = ""
     leads_to: bytes = b""
+    limit: str = ""  # The limit whose permit it waits for.
 
 
 def causes_of(
@@ -203,7 +211,7 @@ def causes_of(
         case Status.PAUSED:
             yield _pause_cause(row, name)
         case Status.SUSPENDED:
-            yield from _suspension_causes(row, storage, row.waiting or Waiting())
+            yield from _suspension_causes(row, storage, row.waiting or Waiting(), limit)
         case Status.INVOKED:
             if is_leading and (attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING)):
                 yield _not_started_cause(row, attempt)
@@ -214,7 +222,7 @@ def causes_of(
                     yield Cause(text, row.modified_ms, remedy)
                 yield from _running_causes(row, storage, None if attempt is None else attempt.awaited, limit)
         case Status.COMPLETED:
-            return
+            yield from _left_permits(row, storage)
 
 
 def _cancellation_cause(row: Invocation) -> Cause:
@@ -275,7 +283,51 @@ def _limit_cause(name: str, subject: str, since_ms: int, limit: Limits, has_weig
             text += f"; a step's failure has paused it, and it resumes at {format_time(state.paused_until_ms)}"
     option = "--rate RATE" if has_weight else "--at-once N"
     remedy = f"it starts when a permit is free; to let more run: `holdfast limits set {shlex.quote(name)} {option}`"
-    return Cause(text, since_ms, remedy)
+    return Cause(text, since_ms, remedy, limit=name)
+
+
+def _with_holders(cause: Cause, tables_of: Callable[[str], TableReader | None]) -> Iterator[Cause]:
+    """Yield the cause and, if it is a wait for a limit, the first invocations that hold permits of that."""
+    storage, limit = tables_of(cause.limit) if cause.limit else None, limit_id(cause.limit)
+    state = None if storage is None else storage.get(t.LIMITS, b"", limit)
+    if storage is None or state is None:
+        yield cause
+        return
+    held = [
+        Cause(
+            f"{encode_invocation_id(holder.id)} holds index {int.from_bytes(sub, 'big')} of the limit {cause.limit}",
+            holder.since_ms,
+            leads_to=holder.id,
+        )
+        for sub, holder in storage.scan(t.LIMIT_HOLDERS, limit, limit=HOLDERS_MAX)
+    ]
+    if len(held) == state.used == 1:  # As a single cause, it can be part of a deadlock.
+        yield msgspec.structs.replace(cause, text=f"{cause.text}; {held[0].text}", leads_to=held[0].leads_to)
+    else:
+        yield from (cause, *held)
+
+
+def _held_permits(row: Invocation) -> Iterator[Cause]:
+    """Yield the permits that the invocation keeps from others."""
+    for hold in [each for each in row.holds if not each.is_waiting][:HOLDERS_MAX]:
+        if hold.lender:
+            text = f"the limit {hold.name} keeps the permit of its caller {encode_invocation_id(hold.lender)} for it"
+            yield Cause(text, hold.since_ms, "the permit passes on when it ends")
+        else:
+            when = "the steps of its block have ended" if hold.awaited else "it leaves the block or ends"
+            text = f"{encode_invocation_id(row.id)} holds index {hold.index} of the limit {hold.name}"
+            yield Cause(text, hold.since_ms, f"the permit passes on when {when}")
+
+
+def _left_permits(row: Invocation, storage: TableReader) -> Iterator[Cause]:
+    """Yield what keeps the permits of a completed invocation from passing on."""
+    for _, left in storage.scan(t.LEFT_HOLDS, row.id, limit=HOLDERS_MAX):
+        keeps = f"the limit {left.hold.name} keeps its permit for"
+        for callee in left.hold.callees:
+            yield Cause(f"{keeps} its call {encode_invocation_id(callee)}", row.completed_ms, leads_to=callee)
+        if has_threads(storage, row.id, left):
+            remedy = "it passes on when the step's thread or process ends, or a minute after its app was lost"
+            yield Cause(f"{keeps} a step that may still run", row.completed_ms, remedy)
 
 
 def _remedy(row: Invocation, resume: str) -> str:
@@ -348,7 +400,7 @@ def _running_causes(
                 subject += f" with the weight {step.weight:,}"
             yield _limit_cause(step.name, subject, step.waits_since_ms, limit, step.weight is not None)
         elif number not in failures:
-            yield _command_cause(row, storage, command)
+            yield _command_cause(row, storage, command, limit)
 
 
 def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
@@ -361,12 +413,12 @@ def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
 # ---------------------------------------------------------------- what handlers wait for
 
 
-def _suspension_causes(row: Invocation, storage: TableReader, waiting: Waiting) -> Iterator[Cause]:
+def _suspension_causes(row: Invocation, storage: TableReader, waiting: Waiting, limit: Limits) -> Iterator[Cause]:
     found = open_commands(row, storage, waiting.completions)
     for number in waiting.completions:
         command = found.get(number)
         yield (
-            _command_cause(row, storage, command)
+            _command_cause(row, storage, command, limit)
             if command
             else Cause(f"it waits for completion {number}", row.status_ms)
         )
@@ -387,7 +439,7 @@ def _signal_causes(row: Invocation, since_ms: int, numbers: Iterable[int], names
         yield Cause(f"it waits for the signal {name!r}", since_ms, remedy)
 
 
-def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
+def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand, limit: Limits) -> Cause:
     since, shown = command.appended_ms, command.shown
     match command.code:
         case MessageType.SLEEP:
@@ -401,6 +453,8 @@ def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand) 
                 "AttachInvocation", protocol_pb2.AttachInvocationCommandMessage.FromString(command.body)
             )
             return Cause(f"it waits for the result of {shown.detail}", since, leads_to=other)
+        case MessageType.ACQUIRE_PERMIT:
+            return _limit_cause(shown.name, "it to hold", since, limit)
         case MessageType.GET_PROMISE:
             text = f"it waits for the promise {shown.detail!r} of {row.target.service}/{row.target.key}"
             return Cause(text, since, "a handler of this workflow has to resolve or reject it")

@@ -33,6 +33,7 @@ from holdfast_proto.framing import (
 )
 from holdfast_proto.identifiers import encode_awakeable_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import attribute_text
 
 M = MessageType
@@ -168,6 +169,8 @@ def _result(message: Any) -> str:
             return _keys(message.state_keys.keys)
         case "list_range":
             return _list_range(message.list_range)
+        case "permit_index":
+            return f"index {message.permit_index}"
         case "void":
             return "done"
         case _:
@@ -206,6 +209,10 @@ def _append_list(message: pb.AppendListCommandMessage) -> str:
 def _trim_list(message: pb.TrimListCommandMessage) -> str:
     how = f"keep the last {message.keep:,}" if message.HasField("keep") else f"drop the oldest {message.drop:,}"
     return f"{_key(message.key)}: {how}"
+
+
+def _acquire_permit(message: pb.AcquirePermitCommandMessage) -> str:
+    return f"within {format_duration(message.timeout_ms)}" if message.timeout_ms else ""
 
 
 def _complete_promise(message: pb.CompletePromiseCommandMessage) -> str:
@@ -280,6 +287,8 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.COMPLETE_AWAKEABLE: lambda m: f"{m.awakeable_id}: {_result(m)}",
     M.SET_ATTRIBUTES: _attributes,
     M.APPEND_LIST: _append_list,
+    M.ACQUIRE_PERMIT: _acquire_permit,
+    M.RELEASE_PERMIT: lambda m: "",
     M.TRIM_LIST: _trim_list,
     M.READ_LIST: lambda m: f"{_key(m.key)}[{m.start}:{m.stop if m.HasField('stop') else ''}]",
 }

@@ -68,6 +68,7 @@ _VERBS: dict[int, str] = {
     MessageType.SLEEP: "sleep",
     MessageType.CALL: "call of",
     MessageType.RUN: "step",
+    MessageType.ACQUIRE_PERMIT: "a permit of the limit",
     MessageType.GET_PROMISE: "promise",
     MessageType.ATTACH_INVOCATION: "result of",
     MessageType.ONE_WAY_CALL: "id of the call of",
@@ -150,7 +151,9 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
             return [f"a permit of the limit {awaited_limit(row)}"]
         case Status.INVOKED:
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
-            return [f"a step's permit of the limit {name}" for name in names]
+            held = dict.fromkeys(hold.name for hold in row.holds if hold.is_waiting)
+            waits = [f"a step's permit of the limit {name}" for name in names]
+            return waits + [f"a permit of the limit {name}" for name in held]
         case Status.BACKING_OFF:
             return [f"its next attempt at {format_time(row.next_retry_ms)}"]
         case Status.PAUSED:

@@ -40,13 +40,16 @@ _HANDLERS = {HandlerType.EXCLUSIVE: "Exclusive", HandlerType.WORKFLOW_RUN: "Work
 Fields = dict[str, Any]
 
 
+_OWN_COMPLETIONS = (M.READ_LIST_COMPLETION, M.ACQUIRE_PERMIT_COMPLETION)
+
+
 def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
     """Return an entry without its payloads, or None if it is specific to Holdfast or cannot be decoded.
 
     ``callee`` returns the id of the invocation that a call has started.
     """
     kind = type_name(code).partition(": ")[2]
-    if code == M.READ_LIST_COMPLETION:
+    if code in _OWN_COMPLETIONS:
         return None
     try:
         if not is_command(code):
@@ -71,7 +74,7 @@ FULL_ENTRY_BYTES_MAX = 1024 * 1024
 def full_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
     """Return an entry with its payloads. Like `lite_json`, but also None if it exceeds FULL_ENTRY_BYTES_MAX."""
     kind = type_name(code).partition(": ")[2]
-    if len(body) > FULL_ENTRY_BYTES_MAX or code == M.READ_LIST_COMPLETION:
+    if len(body) > FULL_ENTRY_BYTES_MAX or code in _OWN_COMPLETIONS:
         return None
     try:
         if not is_command(code):

@@ -24,6 +24,7 @@ from holdfast_partition_processor.machine.invocation import left_calls, lifecycl
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
+from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.tables import Frame
@@ -39,6 +40,8 @@ _SENT = b"sent "
 
 def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> None:
     """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
+    if update.row.holds:
+        hold_release.end_all(context, update, keeps_borrowed=True)
     signals = _unconsumed_signals(context, update, message)
     carried = _recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
     input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)

@@ -28,7 +28,7 @@ from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
-from holdfast_partition_processor.machine.limits import permits, retained_permits
+from holdfast_partition_processor.machine.limits import hold_release, permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import tables as t
@@ -262,6 +262,8 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
     """Suspend until an awaited notification is in the journal, or start a new attempt if one already is."""
     note_detached_steps(update, may_run=False)
+    if update.row.holds:
+        hold_release.steps_ended(context, update)
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
     elif (left := suspension.remaining(context, update, waiting)) is None:
@@ -373,6 +375,10 @@ def finish(
 
     ``by_end`` is true if the result comes from the handler's own End frame.
     """
+    if not by_end and update.row.is_under_holds:
+        hold_release.await_detached_steps(context, update)
+    if update.row.holds:
+        hold_release.end_all(context, update)
     row = update.row
     if row.signals and not row.has_started:
         update.row = row = replace(row, unread_signals=row.signals)

@@ -32,6 +32,7 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
 from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
 from holdfast_partition_processor.machine.journal.validation import RULES
+from holdfast_partition_processor.machine.limits import holds
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
@@ -107,6 +108,9 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
     if deleted is not None:
         what = f"entry {deleted} read items that have been removed from their list since"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
+    if (unreleased := holds.first_unreleased(context.storage, old.sub, command.keep_through)) is not None:
+        what = f"entry {unreleased[0]} took a permit of the limit {unreleased[1]}, which was released since"
+        return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
     same_key = command.new_id[:PARTITION_KEY_BYTES] == row.id[:PARTITION_KEY_BYTES]
     if not same_key or len(command.new_id) != len(row.id) or load(context, command.new_id) is not None:
         return Outcome.INVALID, "new_id is already in use, or has a different partition key"
@@ -142,7 +146,7 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
             protocol=row.protocol if command.keep_through else 0,
             attributes=row.attributes,
             awakeables=row.awakeables if command.keep_through else 0,
-            flow=None if row.flow is None else replace(row.flow, expires_ms=0),
+            flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
         ),
     )
     new = load(context, command.new_id)

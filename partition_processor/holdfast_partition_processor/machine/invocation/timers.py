@@ -6,7 +6,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
-from holdfast_partition_processor.machine.limits import permits
+from holdfast_partition_processor.machine.limits import holds, permits
 from holdfast_partition_processor.machine.objects import promises, state_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, TimerFired
@@ -73,6 +73,9 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         return
     if kind is TimerKind.EXPIRE_PROMISE:
         promises.end_term(context, command.timer)
+        return
+    if kind is TimerKind.HOLD:
+        holds.on_timer(context, invocation_id, extra)
         return
     if kind is TimerKind.LIMIT:
         permits.on_timer(context, invocation_id)

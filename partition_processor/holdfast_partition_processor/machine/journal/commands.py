@@ -23,7 +23,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.journal.plain_commands import Output, StateWrite
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
-from holdfast_partition_processor.machine.limits import step_permits
+from holdfast_partition_processor.machine.limits import hold_release, holds, step_permits
 from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.model import tables as t
@@ -89,6 +89,8 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, frame: Store
     update.complete_with_frame(context, number, result.frame)
     if update.steps:
         step_permits.release(context, update, number)
+    if update.row.holds:
+        hold_release.step_ended(context, update, number)
     if update.row.failed_steps:
         step_failures.forget(context, update, number)
     if update.row.has_step_records:
@@ -204,8 +206,14 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
         raise _invalid_call(message, "a workflow runs once per key, a call to it takes no idempotency key")
     update.append_command(context, frame.type, frame.body)
     fresh = references.next_fresh_id(context, update, target, number, message.task)
+    refusal = resolved.refusal
     if resolved.flow is not None:
         fresh = colocate_with_limit(fresh, resolved.flow, only_tight=context.format >= SPREAD_CALLS_FORMAT)
+        refusal = holds.refusal_of_call(target, resolved.flow) if resolved.flow.held else None
+    if refusal is not None and isinstance(message, pb.CallCommandMessage):
+        update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, fresh))  # It names nothing.
+        _complete(context, update, M.CALL, message, failure=refusal)
+        return
     callee = invocation_id_of(target, _idempotency_key(message, resolved), fresh)
     update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
     call(context, update, callee, message, resolved)
@@ -318,6 +326,7 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.APPEND_LIST: _append_list,
     M.TRIM_LIST: _trim_list,
     M.READ_LIST: list_reads.read,
+    M.RELEASE_PERMIT: holds.release,
     M.GET_PROMISE: _get_promise,
     M.PEEK_PROMISE: _peek_promise,
     M.SLEEP: sleep,

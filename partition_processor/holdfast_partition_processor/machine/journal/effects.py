@@ -40,7 +40,7 @@ from holdfast_partition_processor.machine.journal.validation import (
     parse_recurring,
     validate,
 )
-from holdfast_partition_processor.machine.limits import step_permits
+from holdfast_partition_processor.machine.limits import holds, step_permits
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -155,6 +155,7 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     **dict.fromkeys(CALLS, apply_call),
     MessageType.PROPOSE_RUN_COMPLETION: apply_proposal,
     MessageType.STEP_LIMIT: _step_limit,
+    MessageType.ACQUIRE_PERMIT: holds.acquire,
     MessageType.COMPLETE_PROMISE: complete_promise,
     MessageType.SET_ATTRIBUTES: _attributes,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(

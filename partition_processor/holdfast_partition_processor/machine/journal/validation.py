@@ -263,6 +263,8 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.APPEND_LIST: (_check_append, _WRITERS),
     M.TRIM_LIST: (_check_trim, _WRITERS),
     M.READ_LIST: (_check_state_key, _KEYED),
+    M.ACQUIRE_PERMIT: (None, _EVERY_HANDLER),
+    M.RELEASE_PERMIT: (None, _EVERY_HANDLER),
 }
 """For each journal command, the check of its message and the handlers that may send it."""
 assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"

@@ -28,7 +28,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.limits import rate
+from holdfast_partition_processor.machine.limits import holders, rate
 from holdfast_partition_processor.machine.limits.rules import record_step_declaration, with_current_rule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -46,6 +46,7 @@ from holdfast_partition_processor.model.flow import (
     Use,
     Waiter,
 )
+from holdfast_partition_processor.model.hold import Holder, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
@@ -167,7 +168,11 @@ def waits_for(row: Invocation, limit: bytes) -> bool:
 
 def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
     """Grant a permit to a requester in another partition, or queue the request."""
-    if len(command.id) == len(command.requester) == INVOCATION_ID_BYTES and _grant_or_enqueue(context, command):
+    if not len(command.id) == len(command.requester) == INVOCATION_ID_BYTES:
+        return
+    if command.hold is not None:
+        _take_hold(context, command, command.hold)
+    elif _grant_or_enqueue(context, command):
         slot_ms = granted_slot(context, command)
         context.send(c.LimitTaken(command.requester, command.id, command.step, command.weight, slot_ms))
 
@@ -180,11 +185,7 @@ def granted_slot(context: ApplyContext, request: c.TakeLimit) -> int:
 
 def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
     """Grant a permit and return True, or queue the request and return False."""
-    use = request.use
-    if request.step and context.limit_rules is not None:
-        record_step_declaration(context, request.id, use)
-        use = replace(use, version=0)  # The rules decide whether the step's numbers count.
-    state = _state(context, request.id, use)
+    state = _state(context, request)
     if _can_grant(context, state, request):
         context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request))
         return True
@@ -195,8 +196,33 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
     return False
 
 
-def _state(context: ApplyContext, limit: bytes, use: Use) -> LimitState:
-    """Return the limit's row with its current numbers, creating it from ``use`` if there is none."""
+def _take_hold(context: ApplyContext, request: c.TakeLimit, hold: HoldRequest) -> None:
+    """Grant a hold its permit, queue it, or refuse it."""
+    limit, state = request.id, _state(context, request)
+    if context.storage.get(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step)) is not None:
+        return
+    index, refusal = holders.free_index(state, hold), holders.unknown_limit(state)
+    if refusal is None and index is not None and _can_grant(context, state, request):
+        state = holders.grant(context, limit, state, Holder(request.requester, request.step, context.now_ms), index)
+        context.storage.put(t.LIMITS, b"", limit, _with_permit_granted(context, state, request))
+    elif (refusal := refusal or holders.refusal_to_queue(state, hold)) is not None:
+        context.send(c.HoldAnswered(request.requester, limit, request.step, refusal))
+    else:
+        _store(context, limit, _enqueue(context, state, request))
+
+
+def apply_release_hold(context: ApplyContext, command: c.ReleaseHold) -> None:
+    state = context.storage.get(t.LIMITS, b"", command.id)
+    if state is not None and (state := holders.release(context, state, command)) is not None:
+        _store(context, command.id, state)
+
+
+def _state(context: ApplyContext, request: c.TakeLimit) -> LimitState:
+    """Return the limit's row with its current numbers, creating it from the request if there is none."""
+    limit, use = request.id, request.use
+    if request.step and context.limit_rules is not None:
+        record_step_declaration(context, limit, use)
+        use = replace(use, version=0)  # The rules decide whether the step's numbers count.
     return _current(context, limit, _merge_use(context.storage.get(t.LIMITS, b"", limit), use))
 
 
@@ -302,9 +328,13 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     if available > 1 and rate.due_ms(state, numbers, context.now_ms):
         available = 1  # A resumed invocation may be first in the queue, and does not count toward the rate.
     due_ms = served = 0
+    lacks_index = False  # The first waiter is a hold that has to wait for a release.
     rounds = list(state.rounds or _NO_ROUNDS)
     waiters = context.storage.scan(t.LIMIT_QUEUE, limit, limit=available) if state.waiting and available > 0 else ()
     for position, waiter in list(waiters):
+        index = None if waiter.hold is None else holders.free_index(state, waiter.hold)
+        if lacks_index := waiter.hold is not None and index is None:
+            break
         if waiter.counts and (numbers.has_rate or state.paused_until_ms):
             due_ms = rate.due_ms(state, numbers, context.now_ms, waiter.weight)
             if due_ms:
@@ -314,7 +344,10 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
         served += 1
         rounds[position[0]] = int.from_bytes(position[1:9], "big")
         _dequeue(context, limit, position, waiter)
-        context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
+        if index is not None:
+            state = holders.grant(context, limit, state, Holder(waiter.id, waiter.step, context.now_ms), index)
+        else:
+            context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
     if served:
         state = replace(state, used=state.used + served, waiting=state.waiting - served, rounds=tuple(rounds))
         if state.waiting:
@@ -327,7 +360,7 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
                 context.drop_timer(state.wake_ms, t.timer(TimerKind.LIMIT, limit))
             context.storage.delete(t.LIMITS, b"", limit)
             return
-    elif not due_ms and state.waiting and _has_free_permit(state, numbers):
+    elif not (due_ms or lacks_index) and state.waiting and _has_free_permit(state, numbers):
         due_ms = max(context.now_ms, 1)  # Continue in a later entry, after other commands.
     if due_ms and (not state.wake_ms or due_ms < state.wake_ms):
         if state.wake_ms:
@@ -379,7 +412,7 @@ def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> 
     context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(1 if share is None else share.waiting + 1, round_))
     number = state.last + 1
     position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
-    waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight)
+    waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight, request.hold)
     context.storage.put(t.LIMIT_QUEUE, limit, position, waiter)
     context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step), position)
     return replace(state, waiting=state.waiting + 1, last=number)

@@ -32,7 +32,8 @@ def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> 
     update = load(context, command.id)
     if update is None or update.row.status is Status.COMPLETED:
         return
-    if update.row.status is Status.LIMITED or any(step.waits_since_ms for step in update.steps):
+    awaits_hold = any(hold.is_waiting for hold in update.row.holds)
+    if update.row.status is Status.LIMITED or awaits_hold or any(step.waits_since_ms for step in update.steps):
         context.send(c.QueuedCallFound(command.holder, command.attempt))
         return
     budget = min(command.budget, c.SEARCH_BUDGET_MAX)

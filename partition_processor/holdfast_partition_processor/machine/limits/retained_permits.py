@@ -5,9 +5,13 @@ A *permit* is the right to run under a concurrency or rate limit. ``flow.uses`` 
 A thread can't be stopped, so it must still count. Before the step and its invocation release their permits, the thread
 gets a copy of each, even if that exceeds the limit. The leader watches the thread and proposes `ReleasePermits` when it
 has ended, or when its app can't be asked any more.
+
+Holds are not copied. They wait until the rows of their steps are gone, so such a row may name no limit.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
@@ -22,12 +26,14 @@ from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 STEP_BYTES = 4
+DETACHED_STEPS = (1 << 8 * STEP_BYTES) - 1
+"""In place of a step's completion id: the detached steps of an invocation that has ended. A timer releases these."""
 
 
 def retain(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
     """Copy the permits under which ``step`` runs: those of its invocation, and its own."""
     names = _permits(update, step)
-    if not names:
+    if not names and not update.row.is_under_holds:
         return
     for name in names:
         permits.send(context, c.RetainPermit(limit_id(name)))
@@ -40,7 +46,7 @@ def retain_for_kill(context: ApplyContext, update: InvocationUpdate) -> None:
     """Retain the permits of an invocation that is killed. A kill does not wait for the app, which may still be running
     a thread, even for a step whose command is not stored.
     """
-    if context.format >= 3 and _permits(update, ALL_STEPS):
+    if context.format >= 3 and (_permits(update, ALL_STEPS) or update.row.is_under_holds):
         retain(context, update, ALL_STEPS)
         context.actions.append(PermitsRetained(update.id))
 
@@ -67,7 +73,20 @@ def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
         c.ReleasePermits(key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"))
         for key, retained in storage.scan(t.RETAINED_PERMITS, b"")
         for _ in retained
+        if key != _key(key[:INVOCATION_ID_BYTES], DETACHED_STEPS)
     ]
+
+
+def note_detached_steps(context: ApplyContext, invocation_id: bytes) -> None:
+    context.storage.put(t.RETAINED_PERMITS, b"", _key(invocation_id, DETACHED_STEPS), ((),))
+
+
+def running_steps(storage: t.TableReader, invocation_id: bytes) -> Iterator[int]:
+    """Yield the steps of the invocation that may run without an attempt, including ALL_STEPS and DETACHED_STEPS."""
+    for key, _ in storage.scan(t.RETAINED_PERMITS, b"", invocation_id):
+        if not key.startswith(invocation_id):
+            return
+        yield int.from_bytes(key[INVOCATION_ID_BYTES:], "big")
 
 
 def _permits(update: InvocationUpdate, step: int) -> tuple[str, ...]:

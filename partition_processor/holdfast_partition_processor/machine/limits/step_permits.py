@@ -70,11 +70,11 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     if (
         existing is None
         and use is not None
-        and not (own is not None and any(each.name == use.name for each in own.uses))
+        and not (own is not None and (use.name in own.held or any(each.name == use.name for each in own.uses)))
     ):
         if len(update.steps) >= STEP_PERMITS_MAX:
             raise InvalidFrame(f"StepLimit: {STEP_PERMITS_MAX} steps of this attempt have room or wait for it already")
-        position = _queue_position(context, own or Flow())
+        position = queue_position(context, own or Flow())
         request = c.TakeLimit(limit_id(use.name), update.id, use, *position, step=number, weight=weight)
         if permits.acquire(context, request):
             existing = StepPermit(number, use.name, 0, weight, permits.granted_slot(context, request))
@@ -100,7 +100,7 @@ def _give_up_permit_without_numbers(context: ApplyContext, update: InvocationUpd
         permits.send(context, c.LeaveLimit(limit_id(use.name)))
 
 
-def _queue_position(context: ApplyContext, flow: Flow) -> tuple[int, str]:
+def queue_position(context: ApplyContext, flow: Flow) -> tuple[int, str]:
     """Return the priority and the fairness key with which a step of this invocation queues."""
     if context.format < 3:
         return PRIORITY_RESUMED, flow.key

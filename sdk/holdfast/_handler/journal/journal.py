@@ -132,6 +132,7 @@ class Journal:
         "out",
         "owner",
         "proposed",
+        "provisional",
         "rules",
         "signals",
         "urgent",
@@ -148,6 +149,8 @@ class Journal:
         """Whether `out` has a command that must not be held, such as a call or a timer."""
         self.proposed: dict[int, Any] = {}
         """Decoded results of steps, by completion id, that the node will acknowledge instead of sending them back."""
+        self.provisional: tuple[bytes, ...] = ()
+        """Frames of `out` that stand only if the handler survives the error that it is handling; see `retract`."""
         self.failure: AttemptStopped | None = None
         """The reason why the attempt must end. Once it is set, every command raises it."""
         self.closed = False
@@ -275,6 +278,10 @@ class Journal:
         number = self._next_completion_id
         self._next_completion_id = number + 1
         return number
+
+    @property
+    def last_completion_id(self) -> int:
+        return self._next_completion_id - 1
 
     def command(
         self,
@@ -567,6 +574,16 @@ class Journal:
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
         )
+
+    def retract(self) -> None:
+        """Drop the `provisional` frames that nothing has followed, because the next attempt continues before them."""
+        while self.out and any(self.out[-1] is frame for frame in self.provisional):
+            self.out.pop()
+
+    @property
+    def awaits_replay(self) -> bool:
+        """Whether the next new command would end the attempt instead; see `mark_later`."""
+        return self._late_marker is not None
 
     def take_outgoing(self) -> list[bytes]:
         out, self.out = self.out, []

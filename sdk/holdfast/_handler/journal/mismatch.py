@@ -8,11 +8,13 @@ from typing import Any
 from google.protobuf.message import DecodeError, Message
 
 from holdfast._values.fields import adds_only_defaults
+from holdfast._values.passed_headers import named_in
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_HEADER
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.passed_headers import PASSED_HEADER
 
 _NAMES = {
     M.OUTPUT: "the result",
@@ -38,12 +40,21 @@ _NAMES = {
     M.APPEND_LIST: "append to list",
     M.TRIM_LIST: "trim list",
     M.READ_LIST: "read list",
+    M.ACQUIRE_PERMIT: "hold",
+    M.RELEASE_PERMIT: "release",
 }
 assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
 PATCHED = "patched "
 """The name prefix of the sleeps that serve as patch markers, see `Journal.patched`."""
-_IGNORED_FIELDS = {M.SLEEP: ("wake_up_time",), M.ONE_WAY_CALL: ("invoke_time",), M.SET_ATTRIBUTES: ("attributes",)}
-"""Fields that may differ on replay: absolute times, and purely informational attributes."""
+_IGNORED_FIELDS = {
+    M.SLEEP: ("wake_up_time",),
+    M.CALL: ("held", "may_be_refused"),
+    M.ONE_WAY_CALL: ("invoke_time",),
+    M.SET_ATTRIBUTES: ("attributes",),
+    M.ACQUIRE_PERMIT: ("limit", "timeout_ms", "indexes"),
+    M.RELEASE_PERMIT: ("steps", "awaited", "calls"),
+}
+"""Fields that may differ on replay: absolute times, purely informational attributes, and what only the node reads."""
 _FAILURES: dict[type, str] = {
     pb.SendSignalCommandMessage: "failure",
     pb.CompleteAwakeableCommandMessage: "failure",
@@ -84,17 +95,27 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
     for field in ignored:
         before.ClearField(field)
         now.ClearField(field)
-    for call in (before, now):
-        if isinstance(call, pb.CallCommandMessage | pb.OneWayCallCommandMessage):
-            kept = [header for header in call.headers if header.key not in (*_TRACING, DEADLINE_HEADER)]
-            del call.headers[:]
-            call.headers.extend(kept)
+    if calls := [
+        each for each in (before, now) if isinstance(each, pb.CallCommandMessage | pb.OneWayCallCommandMessage)
+    ]:
+        drop_varying_headers(*calls)
+        for call in calls:
             call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
     if isinstance(before, pb.AppendListCommandMessage) and isinstance(now, pb.AppendListCommandMessage) and value:
         is_complete = before.key == now.key and len(before.items) == len(now.items)
         items = zip(before.items, now.items, value, strict=False)
         return is_complete and all(old == new or adds_only_defaults(old, new, item) for old, new, item in items)
     return before == now or _same_json_value(before, now, value) or _same_failure(before, now)
+
+
+def drop_varying_headers(*commands: Any) -> None:
+    """Remove the headers that replay ignores from a recorded and an issued command."""
+    passed = {name for command in commands for name in named_in(command.headers)}
+    varying = (*_TRACING, DEADLINE_HEADER, PASSED_HEADER)
+    for command in commands:
+        kept = [each for each in command.headers if each.key not in varying and each.key.lower() not in passed]
+        del command.headers[:]
+        command.headers.extend(kept)
 
 
 def _same_json_value(before: Message, now: Message, value: Any) -> bool:

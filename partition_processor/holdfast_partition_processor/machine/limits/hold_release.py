@@ -1,0 +1,150 @@
+"""Ends holds. A permit passes on only when the work that was begun under it has ended, as far as the node can tell.
+
+::
+
+    in the invocation's row             in LEFT_HOLDS                             limit, or lender
+    released ── its steps have results ──▶ its threads have ended, and ──────────▶ ReleaseHold, or ReturnHold
+    the invocation ends ─────────────────▶ its callees have returned the permit
+
+`retained_permits` knows the threads. A callee borrows the permit as a hold of its own, which ends when the callee does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.limits import permits, retained_permits
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.hold import Hold, LeftHold
+from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.tables import TimerKind
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
+
+
+def replace_hold(update: InvocationUpdate, old: Hold, new: Hold | None) -> None:
+    """Replace one hold in the invocation's row, or remove it. The caller must `save`."""
+    holds = (new if each is old else each for each in update.row.holds)
+    update.row = replace(update.row, holds=tuple([each for each in holds if each is not None]))
+
+
+def drop_timer(context: ApplyContext, invocation_id: bytes, hold: Hold) -> None:
+    if hold.expires_ms:
+        context.drop_timer(hold.expires_ms, t.timer(TimerKind.HOLD, invocation_id, hold.number))
+
+
+def withdraw(context: ApplyContext, update: InvocationUpdate, hold: Hold) -> None:
+    """End the wait of a hold. If its permit is on the way, that is released on arrival."""
+    replace_hold(update, hold, None)
+    drop_timer(context, update.id, hold)
+    permits.send(context, c.LeaveLimit(limit_id(hold.name), update.id, hold.ticket))
+
+
+def release(context: ApplyContext, update: InvocationUpdate, hold: Hold, released: Hold) -> None:
+    """Replace a hold by its ``released`` form, which stays in the row only while it awaits steps."""
+    replace_hold(update, hold, released if released.awaited else None)
+    if not released.awaited:
+        _leave(context, update.id, LeftHold(released, has_ended=False))
+
+
+def step_ended(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
+    """Handle the result of a step."""
+    for hold in update.row.holds:
+        if step in hold.awaited:
+            release(context, update, hold, replace(hold, awaited=tuple([n for n in hold.awaited if n != step])))
+
+
+def steps_ended(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Handle a suspension. No step runs then, so those without a result were given up, and will never have one."""
+    for hold in update.row.holds:
+        if hold.awaited:
+            release(context, update, hold, replace(hold, awaited=()))
+
+
+def end_all(context: ApplyContext, update: InvocationUpdate, *, keeps_borrowed: bool = False) -> None:
+    """End the holds of an invocation that is about to complete or to take a checkpoint, and still has its journal."""
+    calls = list(_pending_calls(context, update))
+    for hold in update.row.holds:
+        if hold.lender and keeps_borrowed:
+            continue
+        if hold.is_waiting:
+            withdraw(context, update, hold)
+            continue
+        callees = tuple([callee for callee, held in calls if hold.lender or hold.name in held])
+        replace_hold(update, hold, None)
+        _leave(context, update.id, LeftHold(replace(hold, callees=callees), has_ended=True))
+
+
+def await_detached_steps(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Keep the holds of an invocation that is ended from outside until its app has given up its detached steps.
+
+    The app is asked to stop them, but it may not be connected."""
+    row = update.row
+    if (row.may_have_detached_steps or row.detached_until_ms) and retained_permits.has_open_step(context, update):
+        retained_permits.note_detached_steps(context, update.id)
+        context.set_timer(context.now_ms + DETACHED_STEP_MS, t.timer(TimerKind.HOLD, update.id))
+
+
+def _pending_calls(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[bytes, list[str]]]:
+    """Yield the callee of each call without a result, with the limits under whose permits it was made."""
+    for _, frame in context.storage.scan(t.JOURNAL, update.sub):
+        if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
+            call = pb.CallCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+            if not update.is_completed(context, call.result_completion_id):
+                callee = callee_of(context.storage, update.id, call.invocation_id_notification_idx)
+                if callee is not None:
+                    yield callee, list(call.held)
+
+
+def _leave(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
+    hold = replace(left.hold, callees=tuple(dict.fromkeys(left.hold.callees)))
+    for callee in hold.callees:
+        context.send(c.LendHold(callee, invocation_id, hold.ticket, hold.name))
+    _pass_on_if_unused(context, invocation_id, replace(left, hold=hold))
+
+
+def return_at_once(context: ApplyContext, invocation_id: bytes, borrowed: Hold) -> None:
+    """Return the permit that a completed invocation has borrowed, as soon as no thread of it runs."""
+    _pass_on_if_unused(context, invocation_id, LeftHold(borrowed, has_ended=True))
+
+
+def apply_return_hold(context: ApplyContext, command: c.ReturnHold) -> None:
+    for _, left in list(context.storage.scan(t.LEFT_HOLDS, command.id)):
+        hold = left.hold
+        if hold.ticket == command.ticket and command.callee in hold.callees:
+            callees = tuple([each for each in hold.callees if each != command.callee])
+            _pass_on_if_unused(context, command.id, replace(left, hold=replace(hold, callees=callees)))
+
+
+def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> None:
+    """Handle the end of a step's threads."""
+    retained_permits.apply_release_permits(context, command)
+    for _, left in list(context.storage.scan(t.LEFT_HOLDS, command.id)):
+        _pass_on_if_unused(context, command.id, left)
+
+
+def _pass_on_if_unused(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
+    hold = left.hold
+    key = hold.ticket.to_bytes(8, "big") + hold.lender
+    if hold.callees or has_threads(context.storage, invocation_id, left):
+        context.storage.put(t.LEFT_HOLDS, invocation_id, key, left)
+        return
+    context.storage.delete(t.LEFT_HOLDS, invocation_id, key)
+    if hold.lender:
+        context.send(c.ReturnHold(hold.lender, invocation_id, hold.ticket))
+    else:
+        assert hold.index is not None, "a hold that waits is withdrawn instead"
+        context.send(c.ReleaseHold(limit_id(hold.name), hold.index, invocation_id, hold.ticket))
+
+
+def has_threads(storage: t.TableReader, invocation_id: bytes, left: LeftHold) -> bool:
+    """Return whether a step that began under the hold may still run."""
+    running = retained_permits.running_steps(storage, invocation_id)
+    return any(left.has_ended or step == ALL_STEPS or step in left.hold.steps for step in running)

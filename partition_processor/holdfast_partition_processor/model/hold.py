@@ -1,0 +1,64 @@
+"""Holds: permits of limits that an invocation keeps until it releases them or ends, also while it has no attempt.
+
+A limit whose permits are held is a semaphore. Each held permit has an *index*, the lowest that is free, by which its
+holder picks one of several resources. A *ticket* tells the holds of an invocation apart. Completion ids would not,
+since a checkpoint uses them again.
+
+`machine.limits.holds` has the life cycle.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+INDEXES_MAX = 100_000
+"""Most permits of one limit that are held at once. The limit's row has a bit for each."""
+WAITERS_MAX = 100_000
+"""A hold is refused if so many wait for its limit."""
+HOLDS_MAX = 1_000
+"""Most permits that one invocation holds or awaits; they are in its row."""
+FIRST_TICKET = 1 << 32
+"""Tickets lie above all completion ids, because a limit's queue has them in the place of a step's."""
+
+
+class HoldRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The indexes that a hold accepts, from ``first`` up to but excluding ``end``."""
+
+    first: int = 0
+    end: int = INDEXES_MAX
+    waits: bool = True  # If false, it is refused instead of queued.
+
+
+class Hold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A permit that an invocation waits for, holds, or has borrowed from its caller."""
+
+    name: str  # The limit's.
+    ticket: int
+    since_ms: int  # When the wait began or, once it has an index, ended.
+    number: int = 0  # The completion id of its AcquirePermit; 0 if it is borrowed.
+    index: int | None = None  # None while it waits.
+    request: HoldRequest = HoldRequest()
+    expires_ms: int = 0  # While it waits: the due time of its timer, or 0.
+    lender: bytes = b""  # The caller from which it is borrowed.
+    awaited: tuple[int, ...] = ()  # Set by its release: the steps without a result, for which it is still held.
+    steps: tuple[int, ...] = ()  # Set by its release, as in `ReleasePermitCommandMessage`.
+    callees: tuple[bytes, ...] = ()  # Set by its release: the calls that had no result.
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.index is None and not self.lender
+
+
+class LeftHold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A hold that its invocation is done with, while threads or callees may still use the permit."""
+
+    hold: Hold  # Its `callees` are those that have not returned it.
+    has_ended: bool  # If true, it waits for the threads of all the invocation's steps instead of `Hold.steps`.
+
+
+class Holder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The invocation that has one index of a limit."""
+
+    id: bytes
+    ticket: int
+    since_ms: int

@@ -96,6 +96,8 @@ def _put(content: bytearray, offset: int, data: bytes) -> None:
 
 
 class SimulatedDisk:
+    """A node's worker threads share one, so its methods iterate over copies of the names."""
+
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
         self.capacity_bytes = capacity_bytes
         self.calls: Counter[str] = Counter()
@@ -149,7 +151,7 @@ class SimulatedDisk:
         return sorted(self._names)
 
     def used_bytes(self) -> int:
-        return sum(len(file.view) for file in self._names.values())
+        return sum(len(file.view) for file in self._names.copy().values())
 
     # ------------------------------------------------------------ Disk
 
@@ -159,7 +161,7 @@ class SimulatedDisk:
     def list_directory(self, path: str) -> list[str]:
         self._enter("list_directory")
         prefix = path.rstrip("/") + "/"
-        names = {name[len(prefix) :].partition("/")[0] for name in self._names if name.startswith(prefix)}
+        names = {name[len(prefix) :].partition("/")[0] for name in self.paths() if name.startswith(prefix)}
         return sorted(names)
 
     def sync_directory(self, path: str) -> None:
@@ -167,7 +169,7 @@ class SimulatedDisk:
         for old, new in [pair for pair in self._renamed if pair[1].rpartition("/")[0] == path]:
             self._synced_names = _renamed(self._synced_names, old, new)
             self._renamed.remove((old, new))
-        inside = {name: file for name, file in self._names.items() if name.rpartition("/")[0] == path}
+        inside = {name: file for name, file in self._names.copy().items() if name.rpartition("/")[0] == path}
         others = {name: file for name, file in self._synced_names.items() if name.rpartition("/")[0] != path}
         self._synced_names = {**others, **inside}
 

@@ -242,3 +242,16 @@ def test_a_parent_that_another_process_creates_meanwhile_is_used(
     monkeypatch.setattr(os, "mkdir", lose_the_race)
     FileDisk().make_directory(str(tmp_path / "shared" / "a"))
     assert (tmp_path / "shared" / "a").is_dir()
+
+
+def test_a_simulated_write_tolerates_a_file_that_another_thread_creates_meanwhile() -> None:
+    disk = SimulatedDisk()
+
+    class Interrupting(bytearray):
+        def __len__(self) -> int:
+            disk.create("/next segment")
+            return 0
+
+    disk.create("/old segment")
+    disk._names["/old segment"].view = Interrupting()
+    assert disk.pwritev(disk.create("/segment"), [b"entry"], 0) == 5

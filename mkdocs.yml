@@ -63,6 +63,7 @@ nav:
           - calls.md
           - time.md
           - Awakeables and signals: awakeables.md
+          - Events: events.md
           - streams.md
           - agents.md
           - schedules.md

@@ -89,6 +89,11 @@ class IngressStub(object):
                 request_serializer=holdfast__proto_dot_ingress__pb2.SignalRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_ingress__pb2.CompletionResponse.FromString,
                 _registered_method=True)
+        self.Publish = channel.unary_unary(
+                '/holdfast.ingress.v1.Ingress/Publish',
+                request_serializer=holdfast__proto_dot_ingress__pb2.PublishRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_ingress__pb2.PublishResponse.FromString,
+                _registered_method=True)
         self.Cancel = channel.unary_unary(
                 '/holdfast.ingress.v1.Ingress/Cancel',
                 request_serializer=holdfast__proto_dot_ingress__pb2.AttachRequest.SerializeToString,
@@ -175,6 +180,13 @@ class IngressServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Publish(self, request, context):
+        """Publish an event, and return once it is durable and the calls of its subscribers are.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Cancel(self, request, context):
         """Cancel an invocation. With tokens, for operators only.
         """
@@ -239,6 +251,11 @@ def add_IngressServicer_to_server(servicer, server):
                     servicer.Signal,
                     request_deserializer=holdfast__proto_dot_ingress__pb2.SignalRequest.FromString,
                     response_serializer=holdfast__proto_dot_ingress__pb2.CompletionResponse.SerializeToString,
+            ),
+            'Publish': grpc.unary_unary_rpc_method_handler(
+                    servicer.Publish,
+                    request_deserializer=holdfast__proto_dot_ingress__pb2.PublishRequest.FromString,
+                    response_serializer=holdfast__proto_dot_ingress__pb2.PublishResponse.SerializeToString,
             ),
             'Cancel': grpc.unary_unary_rpc_method_handler(
                     servicer.Cancel,
@@ -543,6 +560,33 @@ class Ingress(object):
             '/holdfast.ingress.v1.Ingress/Signal',
             holdfast__proto_dot_ingress__pb2.SignalRequest.SerializeToString,
             holdfast__proto_dot_ingress__pb2.CompletionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Publish(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.ingress.v1.Ingress/Publish',
+            holdfast__proto_dot_ingress__pb2.PublishRequest.SerializeToString,
+            holdfast__proto_dot_ingress__pb2.PublishResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,8 @@ class IngressStub:
     RejectAwakeable: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]
     Signal: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]
     """Send a signal, by name, to an invocation that has not ended."""
+    Publish: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.PublishRequest, _ingress_pb2.PublishResponse]
+    """Publish an event, and return once it is durable and the calls of its subscribers are."""
     Cancel: _grpc.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.CompletionResponse]
     """Cancel an invocation. With tokens, for operators only."""
 
@@ -87,6 +89,8 @@ class IngressAsyncStub(IngressStub):
     RejectAwakeable: _aio.UnaryUnaryMultiCallable[_ingress_pb2.RejectAwakeableRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     Signal: _aio.UnaryUnaryMultiCallable[_ingress_pb2.SignalRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     """Send a signal, by name, to an invocation that has not ended."""
+    Publish: _aio.UnaryUnaryMultiCallable[_ingress_pb2.PublishRequest, _ingress_pb2.PublishResponse]  # type: ignore[assignment]
+    """Publish an event, and return once it is durable and the calls of its subscribers are."""
     Cancel: _aio.UnaryUnaryMultiCallable[_ingress_pb2.AttachRequest, _ingress_pb2.CompletionResponse]  # type: ignore[assignment]
     """Cancel an invocation. With tokens, for operators only."""
 
@@ -178,6 +182,14 @@ class IngressServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ingress_pb2.CompletionResponse, _abc.Awaitable[_ingress_pb2.CompletionResponse]]:
         """Send a signal, by name, to an invocation that has not ended."""
+
+    @_abc_1.abstractmethod
+    def Publish(
+        self,
+        request: _ingress_pb2.PublishRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ingress_pb2.PublishResponse, _abc.Awaitable[_ingress_pb2.PublishResponse]]:
+        """Publish an event, and return once it is durable and the calls of its subscribers are."""
 
     @_abc_1.abstractmethod
     def Cancel(

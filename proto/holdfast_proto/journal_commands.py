@@ -43,6 +43,9 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.READ_LIST: pb.ReadListCommandMessage,
     M.ACQUIRE_PERMIT: pb.AcquirePermitCommandMessage,
     M.RELEASE_PERMIT: pb.ReleasePermitCommandMessage,
+    M.PUBLISH_EVENT: pb.PublishEventCommandMessage,
+    M.AWAIT_EVENT: pb.AwaitEventCommandMessage,
+    M.WITHDRAW_EVENT_WAIT: pb.WithdrawEventWaitCommandMessage,
 }
 assert COMMAND_MESSAGES.keys() == set(filter(is_command, M)), "every command code has a message"
 

@@ -1640,6 +1640,148 @@ class ListRange(_message.Message):
 Global___ListRange: _TypeAlias = ListRange  # noqa: Y015
 
 @_typing.final
+class PublishEventCommandMessage(_message.Message):
+    """The result is a Receipt as JSON; see events.py.
+    0x7F60, completed by 0xFB60 (value)
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    event: _builtins.str
+    key: _builtins.str
+    idempotency_key: _builtins.str
+    retention_ms: _builtins.int
+    """0: a day"""
+    task: _builtins.int
+    """as in CallCommandMessage"""
+    result_completion_id: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def value(self) -> Global___Value: ...
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]:
+        """for the subscribers"""
+
+    def __init__(
+        self,
+        *,
+        event: _builtins.str = ...,
+        key: _builtins.str = ...,
+        value: Global___Value | None = ...,
+        headers: _abc.Iterable[Global___Header] | None = ...,
+        idempotency_key: _builtins.str | None = ...,
+        retention_ms: _builtins.int = ...,
+        task: _builtins.int = ...,
+        result_completion_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "retention_ms", b"retention_ms", "task", b"task", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
+    _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__idempotency_key) -> _WhichOneofReturnType__idempotency_key | None: ...
+
+Global___PublishEventCommandMessage: _TypeAlias = PublishEventCommandMessage  # noqa: Y015
+
+@_typing.final
+class AwaitEventCommandMessage(_message.Message):
+    """Waits for the oldest event since the invocation was created that it has not received yet.
+    0x7F61, completed by 0xFB61 (value or failure; void if it cancels)
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    CANCELS_FIELD_NUMBER: _builtins.int
+    RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    event: _builtins.str
+    key: _builtins.str
+    timeout_ms: _builtins.int
+    until_ms: _builtins.int
+    """a timeout as a point in time; 0: none"""
+    since_ms: _builtins.int
+    """replaces the time at which the invocation was created"""
+    cancels: _builtins.bool
+    """the event cancels the invocation; the completion only confirms the wait"""
+    result_completion_id: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        event: _builtins.str = ...,
+        key: _builtins.str = ...,
+        timeout_ms: _builtins.int | None = ...,
+        until_ms: _builtins.int = ...,
+        since_ms: _builtins.int | None = ...,
+        cancels: _builtins.bool = ...,
+        result_completion_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms", "_timeout_ms", b"_timeout_ms", "since_ms", b"since_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms", "_timeout_ms", b"_timeout_ms", "cancels", b"cancels", "event", b"event", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "since_ms", b"since_ms", "timeout_ms", b"timeout_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__since_ms: _TypeAlias = _typing.Literal["since_ms"]  # noqa: Y015
+    _WhichOneofArgType__since_ms: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms"]  # noqa: Y015
+    _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_ms) -> _WhichOneofReturnType__since_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
+
+Global___AwaitEventCommandMessage: _TypeAlias = AwaitEventCommandMessage  # noqa: Y015
+
+@_typing.final
+class WithdrawEventWaitCommandMessage(_message.Message):
+    """The handler will not read the result of an AwaitEvent. If that has taken an event, the next one gets it.
+    0x7F62
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    event: _builtins.str
+    key: _builtins.str
+    wait: _builtins.int
+    """its completion id"""
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        event: _builtins.str = ...,
+        key: _builtins.str = ...,
+        wait: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "key", b"key", "name", b"name", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WithdrawEventWaitCommandMessage: _TypeAlias = WithdrawEventWaitCommandMessage  # noqa: Y015
+
+@_typing.final
 class StepDetails(_message.Message):
     """What a step has reported about itself for operators, such as a model's name and token counts. Replay ignores it."""
 

@@ -24,10 +24,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from holdfast._values.wire import CODEC_MARK, format_error
+from holdfast_proto.events import CODED_HEADER as CODED_HEADER
 
 MARK = CODEC_MARK
-CODED_HEADER = "x-holdfast-coded"
-"""The request header that indicates that the caller can decode an encoded response."""
 
 
 class Codec(Protocol):

@@ -25,6 +25,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 from uuid import UUID
 
+from holdfast.event import KeyedEvent, Published
 from holdfast.exception_type import ExceptionType
 from holdfast.handler import Handler
 from holdfast.hold import Hold
@@ -576,6 +577,42 @@ class Context(ABC):
     @abstractmethod
     def reject_awakeable(self, id: str, message: str, *, code: int = 500) -> None:
         """Fail an awakeable: a TerminalError is raised where it is awaited."""
+
+    # ---------------------------------------------------------------- events
+
+    @overload
+    def publish(self, event: KeyedEvent[None], /, *, idempotency_key: str | None = ...) -> Future[Published]: ...
+    @overload
+    def publish(self, event: KeyedEvent[T], value: T, /, *, idempotency_key: str | None = ...) -> Future[Published]: ...
+    def publish(self, event: Any, value: Any = None, /, *, idempotency_key: str | None = None) -> Future[Published]:
+        """Publish an event, exactly once, as in ``ctx.publish(paid[order], payment)``; see `holdfast.event`.
+
+        The future tells who has received it, and need not be awaited. Events with the same name, key and
+        ``idempotency_key`` count as one.
+        """
+        raise NotImplementedError
+
+    def wait_for(
+        self, event: KeyedEvent[T], /, *, timeout: When | None = None, since: datetime | None = None
+    ) -> Future[T]:
+        """Wait for an event, and return its value::
+
+            payment = await ctx.wait_for(paid[order], timeout="3d")
+
+        It gets the oldest event with this key that was published since the invocation was accepted, or since ``since``,
+        and that the invocation has not received yet. The future raises `EventTimeout` after ``timeout``.
+        """
+        raise NotImplementedError
+
+    def cancel_on(self, event: KeyedEvent[Any], /, *, since: datetime | None = None) -> Future[None]:
+        """Let an event cancel this invocation, from now until it ends or takes a checkpoint::
+
+            await ctx.cancel_on(withdrawn[order])
+
+        If the event has been published since the invocation was accepted, or since ``since``, this await raises
+        `Cancelled`. An invocation that is cancelled meanwhile, for any reason, is not cancelled again.
+        """
+        raise NotImplementedError
 
     # ---------------------------------------------------------------- signals between invocations
 

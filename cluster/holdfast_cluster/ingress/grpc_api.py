@@ -17,11 +17,13 @@ from typing import Any, NoReturn, TypeVar
 
 import grpc
 import grpc.aio
+import msgspec
 
 from holdfast_cluster.http.message import STATUS_NOT_READY
 from holdfast_cluster.ingress import payloads
 from holdfast_cluster.ingress.ingestion import IngestStream
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
+from holdfast_cluster.ingress.publishing import Event, PublishRequest
 from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import StreamPages
 from holdfast_cluster.ingress.stream_urls import StreamUrls
@@ -34,6 +36,7 @@ from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
 from holdfast_proto import protocol_pb2 as protocol
+from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id
 
 logger = logging.getLogger(__name__)
@@ -173,6 +176,18 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
                 as_operator=_is_operator(context),
             )
             return signal
+
+        return await _answer(self._ingress, context, start)
+
+    async def Publish(self, request: pb.PublishRequest, context: Context) -> pb.PublishResponse:
+        def start(future: asyncio.Future[pb.PublishResponse]) -> FuturePublish:
+            headers = payloads.of_grpc((name.lower(), value) for name, value in request.headers.items())
+            key = request.idempotency_key if request.HasField("idempotency_key") else None
+            retention_ms = request.retention_ms or None
+            event = Event(request.event, request.key, request.value, headers, key, retention_ms, request.token)
+            publishing = FuturePublish(self._ingress, event, future)
+            self._ingress.publish(publishing, event, grpc_caller())
+            return publishing
 
         return await _answer(self._ingress, context, start)
 
@@ -383,7 +398,21 @@ class FutureSignal(SignalRequest):
         _set_error(self.future, error)
 
 
-FuturePending = FutureCall | FutureSend | FutureSignal
+class FuturePublish(PublishRequest):
+    """A unary RPC that publishes an event. Its outcome is set on ``future``."""
+
+    def __init__(self, ingress: Ingress, event: Event, future: asyncio.Future[pb.PublishResponse]) -> None:
+        super().__init__(ingress, event)
+        self.future = future
+
+    def on_published(self, receipt: Receipt) -> None:
+        _set_result(self.future, pb.PublishResponse(**msgspec.structs.asdict(receipt)))
+
+    def on_failed(self, error: IngressError) -> None:
+        _set_error(self.future, error)
+
+
+FuturePending = FutureCall | FutureSend | FutureSignal | FuturePublish
 
 
 def _set_result(future: asyncio.Future[A], result: A) -> None:

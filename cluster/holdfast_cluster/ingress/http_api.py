@@ -48,6 +48,7 @@ from holdfast_cluster.ingress.payloads import (
     is_plain,
     signal_value,
 )
+from holdfast_cluster.ingress.publishing import Event, PublishRequest
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
 from holdfast_cluster.ingress.stream_urls import StreamUrls
@@ -60,6 +61,7 @@ from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SC
 from holdfast_partition_processor.model import scope
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 from holdfast_proto.text import Unreadable, json_bytes
 
@@ -231,6 +233,12 @@ class IngressHttp:
                 invocation_id = self._named(route.coordinates, caller)
                 ingress.signal(signal, invocation_id, name, value, reason, _idempotency_key(request), caller)
                 responder.on_disconnect = signal.abandon
+            case routes.Publish(event=name, key=key, retention_ms=retention_ms):
+                headers = self._headers.of_http(request.headers, request.target, ())
+                event = Event(name, key, self._value(request), headers, _idempotency_key(request), retention_ms)
+                publishing = HttpPublish(ingress, event, responder)
+                responder.on_disconnect = publishing.abandon
+                ingress.publish(publishing, event, caller)
             case routes.Health():
                 _health(ingress, caller, responder)
             case _:
@@ -460,6 +468,20 @@ class HttpSignal(SignalRequest):
 
     def on_refused(self, error: IngressError) -> None:
         refuse(self.responder, error)
+
+
+class HttpPublish(PublishRequest):
+    """An HTTP request that publishes an event, and responds with 202 and its receipt once that is durable."""
+
+    def __init__(self, ingress: Ingress, event: Event, responder: Responder) -> None:
+        super().__init__(ingress, event)
+        self.responder = responder
+
+    def on_published(self, receipt: Receipt) -> None:
+        _respond_json(self.responder, 202, msgspec.to_builtins(receipt))
+
+    def on_failed(self, error: IngressError) -> None:
+        refuse(self.responder, error, "ingress")
 
 
 # ---------------------------------------------------------------- responses

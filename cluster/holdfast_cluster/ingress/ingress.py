@@ -36,6 +36,7 @@ from holdfast_cluster.ingress.payloads import (
     response_type,
     secrets_allowed_by,
 )
+from holdfast_cluster.ingress.publishing import Event, PublishRequest, command_for
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.service_check import ServiceCheck
 from holdfast_cluster.ingress.spans import IngressTracing
@@ -65,6 +66,7 @@ from holdfast_partition_processor.model.command import (
     HandlerType,
     Invoke,
     NotifySignal,
+    PublishEvent,
     ResolvedCall,
     ServiceType,
 )
@@ -75,9 +77,10 @@ from holdfast_partition_processor.model.ids import (
     colocate_with_limit,
     idempotent_id,
     invocation_id_of,
+    topic_id,
     workflow_id,
 )
-from holdfast_partition_processor.model.release import ENDINGS_FORMAT, UpgradeIncomplete
+from holdfast_partition_processor.model.release import ENDINGS_FORMAT, EVENTS_FORMAT, UpgradeIncomplete
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
@@ -95,6 +98,8 @@ twice, so the request only attaches to it.
 RETENTION_MS_MIN = 2 * 60_000
 """Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
 
+CATCH_UP_SECONDS_MAX = 10.0
+"""Time for which an event waits until partition 0 has confirmed the catalog, and with it the subscribers."""
 FULL_SECONDS_MAX = 5.0
 """Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
 BODY_HELD_BYTES_MAX = 256 * 1024
@@ -436,6 +441,28 @@ class Ingress:
         signal = NotifySignal(invocation_id, notification, sent_id=sent_id)
         self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
 
+    def publish(self, request: PublishRequest, event: Event, caller: Caller) -> None:
+        """Publish an event to all handlers that had subscribed before this request. Raises IngressError."""
+        event.check()
+        if behind := self._behind(EVENTS_FORMAT):
+            raise IngressError(503, f"events: {UpgradeIncomplete(behind)}")
+        self._prepare(request, topic_id(event.name, event.key))
+        self._outstanding[request] = None
+
+        def submit() -> None:
+            overdue.cancel()
+            if not request.settled:
+                try:
+                    self._ask(request, Submit(command_for(event, self._catalog(), caller, self._new_id())))
+                except IngressError as error:
+                    request.refuse(error)
+
+        overdue = self._loop.call_later(CATCH_UP_SECONDS_MAX, request.refuse, ingress_error.from_log(_no_leader(0)))
+        if self.router.alone and self.router.ready:
+            submit()
+        else:
+            self._catch_up(submit)
+
     def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
         self._prepare(request, invocation_id)
@@ -637,6 +664,8 @@ def _may_repeat(request: IngressRequest) -> bool:
     match request.question:
         case Attach() | ReadStream():
             return True
+        case Submit(PublishEvent()):
+            return isinstance(request, PublishRequest) and request.has_idempotency_key
         case StartCall(command) | StartSend(command):
             return command.idempotency_key is not None
         case _:

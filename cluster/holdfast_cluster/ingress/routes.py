@@ -126,11 +126,19 @@ class Signal(msgspec.Struct, frozen=True):
     reject: bool
 
 
+class Publish(msgspec.Struct, frozen=True):
+    """An event, whose value is the body. ``retention_ms`` is None by default."""
+
+    event: str
+    key: str
+    retention_ms: int | None
+
+
 class Health(msgspec.Struct, frozen=True):
     pass
 
 
-Route: TypeAlias = CallRoute | Find | ReadStream | SignStreamUrl | CompleteAwakeable | Signal | Health
+Route: TypeAlias = CallRoute | Find | ReadStream | SignStreamUrl | CompleteAwakeable | Signal | Publish | Health
 IsKeyed = Callable[[str], bool]
 """Returns whether a service is a registered virtual object or workflow."""
 
@@ -182,6 +190,11 @@ def _own_route(method: bytes, segments: list[str], query: bytes) -> Route:
         case ["awakeables" | "a", awakeable_id, "resolve" | "reject" as verb]:
             _check_method(method, (b"POST",))
             return CompleteAwakeable(awakeable_id, verb == "resolve")
+        case ["events", event, key]:
+            _check_method(method, (b"POST",))
+            return Publish(event, key, _only_duration(query, "retention"))
+        case ["events", *_]:
+            raise RouteError(400, "the path is /holdfast/events/EVENT/KEY; write a slash in the key as %2F")
         case ["scope", scope, "call" | "send" as verb, service, handler] if scope:
             return _in_scope(scope, method, service, None, handler, verb == "send", query)
         case ["scope", scope, "call" | "send" as verb, service, key, handler] if scope:
@@ -196,7 +209,7 @@ def _own_route(method: bytes, segments: list[str], query: bytes) -> Route:
             return Signal(_coordinates(target, segments), name, reject=False)
         case ["invocation" | "workflow", *_, "stream-url"]:
             _check_method(method, (b"POST",))
-            return SignStreamUrl(_coordinates(segments[:-1], segments), _lifetime_ms(query))
+            return SignStreamUrl(_coordinates(segments[:-1], segments), _only_duration(query, "expires_in"))
         case ["stream", invocation_id]:
             return _stream(method, ById(invocation_id), query)
         case [*target, "stream"] if target:
@@ -213,17 +226,18 @@ def _stream(method: bytes, coordinates: Coordinates, query: bytes) -> ReadStream
     return ReadStream(coordinates, int(offset))
 
 
-def _lifetime_ms(query: bytes) -> int | None:
+def _only_duration(query: bytes, parameter: str) -> int | None:
+    """Parse the query of a route whose only parameter is an optional duration."""
     match parse_qsl(query.decode("latin-1"), keep_blank_values=True):
         case []:
             return None
-        case [("expires_in", value)]:
+        case [(name, value)] if name == parameter:
             try:
                 return parse_duration(value)
             except BadQuantity as error:
-                raise RouteError(400, f"expires_in: {error}") from None
+                raise RouteError(400, f"{parameter}: {error}") from None
         case _:
-            raise RouteError(400, "the only parameter of this route is expires_in, as in ?expires_in=5m")
+            raise RouteError(400, f"the only parameter of this route is {parameter}, as in ?{parameter}=5m")
 
 
 def _in_scope(

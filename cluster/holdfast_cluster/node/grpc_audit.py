@@ -16,7 +16,7 @@ from holdfast_cluster.security.guards import grpc_caller
 INGRESS_TRAFFIC = frozenset(
     {
         *("Invoke", "InvokeStream", "Send", "Ingest", "ResolveAwakeable", "RejectAwakeable", "Signal"),
-        *("Attach", "GetOutput", "Stream", "SignStreamUrl"),
+        *("Attach", "GetOutput", "Stream", "SignStreamUrl", "Publish"),
     }
 )
 LOG_TRAFFIC = frozenset({"Append", "AppendStream", "Read", "Tail", "FindTail"})

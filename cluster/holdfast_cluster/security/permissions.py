@@ -54,11 +54,12 @@ INGRESS_PERMISSIONS: Mapping[str, Permission] = {
     "ResolveAwakeable": Permission.CALL,
     "RejectAwakeable": Permission.CALL,
     "Signal": Permission.CALL,
+    "Publish": Permission.CALL,
     "Cancel": Permission.OPERATE,
 }
 INGRESS_CHECKS_SERVICES = frozenset(
     {
-        *("Invoke", "InvokeStream", "Send", "Ingest"),
+        *("Invoke", "InvokeStream", "Send", "Ingest", "Publish"),
         *("Attach", "GetOutput", "Stream", "SignStreamUrl", "ResolveAwakeable", "RejectAwakeable", "Signal", "Cancel"),
     }
 )

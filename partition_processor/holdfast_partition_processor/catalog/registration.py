@@ -25,7 +25,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog import failure_handlers
+from holdfast_partition_processor.catalog import failure_handlers, subscriptions
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
@@ -121,6 +121,7 @@ def plan_registration(
     _check_protocol(manifest, address)
     try:
         check_limits(manifest.services)
+        subscriptions.check(manifest.services, catalog.subscribers)
         failure_handlers.check(manifest.services, {name: each.service for name, each in catalog.services.items()})
     except BadFlow as error:
         raise IncompatibleDeployment(str(error)) from None

@@ -42,6 +42,7 @@ from holdfast_partition_processor.model.command import (
     ParsedFrame,
     Pause,
     ResolvedCall,
+    ResolvedEvent,
     StoredFrame,
     Target,
 )
@@ -67,6 +68,7 @@ from holdfast_proto.session import PROTOCOL_VIOLATION
 
 BAD_CALL, UNKNOWN_TARGET = 400, 404
 _ONLY_IN_SESSIONS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.ACQUIRE_PERMIT, M.RELEASE_PERMIT)))
+_ONLY_IN_SESSIONS |= frozenset(map(int, (M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT)))
 _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
@@ -304,6 +306,29 @@ class FrameReader(msgspec.Struct, eq=False):
             call = replace(call, trace=self.trace.for_callees)
         return ParsedFrame(frame.type, frame.body, call, message)
 
+    def _read_publish(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Resolve the event's subscribers, so that the log records them as of this moment."""
+        self._read_command(received, frame, flags)
+        message, catalog = frame.message, self.catalog()
+        try:
+            subscribers = tuple(
+                catalog.subscriber(*names, message.key, message.value.content, message.headers)
+                for names in catalog.subscribers.get(message.event, ())
+            )
+        except CatalogError as error:
+            what = f"it publishes {message.event}, and a subscriber can't be called: {error.message}"
+            raise self._refused(received, frame.type, what, BAD_CALL) from error
+        trace = b"" if self.trace is None else self.trace.for_callees
+        return replace(
+            frame, resolved=ResolvedCall(self.invocation.target, trace=trace, event=ResolvedEvent(subscribers))
+        )
+
+    def _read_await_event(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self._read_command(received, frame, flags)
+        target = self.invocation.target
+        latest = self.catalog().found(target.service, target.handler) or self.resolved
+        return replace(frame, resolved=ResolvedCall(target, event=ResolvedEvent((), latest.settings.ingress_private)))
+
     def _read_step_limit(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
         message, target = frame.message, self.invocation.target
         flow = self._declared_limit("StepLimit", message.limit) if message.limit else None
@@ -489,6 +514,8 @@ _READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | No
     M.COMPLETE_PROMISE: FrameReader._read_promise_result,
     M.CALL: FrameReader._read_call,
     M.ONE_WAY_CALL: FrameReader._read_call,
+    M.PUBLISH_EVENT: FrameReader._read_publish,
+    M.AWAIT_EVENT: FrameReader._read_await_event,
     M.STEP_LIMIT: FrameReader._read_step_limit,
     M.ACQUIRE_PERMIT: FrameReader._read_acquisition,
     M.STEP_REPORT: FrameReader._read_step_report,

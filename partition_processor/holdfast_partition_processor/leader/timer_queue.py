@@ -19,6 +19,7 @@ from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
 
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.event import TOPIC_ID_BYTES
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 
@@ -31,6 +32,7 @@ CLEANUP_KINDS = frozenset(
     (
         *(TimerKind.PURGE, TimerKind.PURGE_JOURNAL, TimerKind.PURGE_OBJECT, TimerKind.PURGE_STREAM),
         *(TimerKind.EXPIRE_STATE, TimerKind.EXPIRE_PROMISE),
+        *(TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD),
     )
 )
 CLEANUP_RANGE_MS = 500
@@ -214,6 +216,9 @@ def _service_of(storage: Storage, timer: bytes) -> Hashable:
             # A limit has no service. Its numbers stand in for one: a template's limits, however many, share them.
             limit = storage.get(t.LIMITS, b"", subject)
             return limit and limit.declared
+        if kind == TimerKind.EVENT_TIMEOUT:
+            wait = storage.get(t.EVENT_WAITS, subject[:TOPIC_ID_BYTES], timer[1 + TOPIC_ID_BYTES :])
+            return wait and wait.service
         if kind == TimerKind.EXPIRE_STATE:
             state = storage.get(t.EXPIRING, b"", timer)
             return state and t.service_of_group(state.group)

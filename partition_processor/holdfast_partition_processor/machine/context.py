@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import tables as t
@@ -23,11 +25,13 @@ from holdfast_partition_processor.model.command import (
     Effects,
     Failure,
     InvocationResponse,
+    Invoke,
     Message,
     ResponseSink,
 )
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
+from holdfast_partition_processor.model.release import EVENTS_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_partition_processor.model.tables import Storage
 
@@ -78,6 +82,8 @@ class ApplyContext:
         if target == self.partition:
             self.queue.append(message)
             return
+        if type(message) is Invoke and self.format >= EVENTS_FORMAT:
+            message = replace(message, sent_ms=self.now_ms)
         sequence = self.next_number(OUTBOX_COUNTER)
         self.storage.put(t.OUTBOX, target.to_bytes(2, "big"), sequence.to_bytes(8, "big"), message)
         self.actions.append(Ship(target, sequence, message))

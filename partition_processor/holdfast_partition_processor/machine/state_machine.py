@@ -28,6 +28,7 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_limit_rule,
     apply_set_version_use,
 )
+from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.invocation.lifecycle import (
     apply_limit_taken,
@@ -42,7 +43,7 @@ from holdfast_partition_processor.machine.invocation.operations import (
     apply_resume,
 )
 from holdfast_partition_processor.machine.invocation.restart import apply_restart
-from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_notify
+from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_cancel_by_event, apply_notify
 from holdfast_partition_processor.machine.invocation.timers import apply_timer_fired
 from holdfast_partition_processor.machine.jobs import (
     apply_add_job_items,
@@ -176,6 +177,10 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.ReturnHold: apply_return_hold,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
+    c.PublishEvent: topics.apply_publish,
+    c.AwaitEvent: topics.apply_await,
+    c.WithdrawWait: topics.apply_withdraw,
+    c.CancelByEvent: apply_cancel_by_event,
     PutJob: apply_put_job,
     AddJobItems: apply_add_job_items,
     AdvanceJobPart: apply_advance_job_part,

@@ -19,6 +19,7 @@ from functools import lru_cache
 from struct import Struct
 
 from holdfast_partition_processor.model.command import HandlerType, Target
+from holdfast_partition_processor.model.event import RECEIVER_BYTES, TOPIC_ID_BYTES
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto.keys import hash_of
 from holdfast_proto.keys import idempotent_id as idempotent_id
@@ -83,6 +84,24 @@ def colocate_with_limit(fresh: bytes, flow: Flow | None, *, only_tight: bool = T
 def schedule_id(name: str) -> bytes:
     """Return the id that routes to a schedule's partition. It has the form of an invocation id."""
     return hash_of(8, b"schedule", name) + hash_of(16, b"schedule", name)
+
+
+def topic_id(event: str, key: str) -> bytes:
+    """Return the id of an event's name with one key. It starts with a partition key; see `event`."""
+    return hash_of(TOPIC_ID_BYTES, b"topic", event, key)
+
+
+def event_id(topic: bytes, services: tuple[str, ...] | None, identity: str | bytes) -> bytes:
+    """Return an event's id, given its idempotency key or else unique bytes.
+
+    ``services`` are those of a limited token, which must not be able to suppress the events of other publishers.
+    """
+    kind, text = (b"key", identity) if isinstance(identity, str) else (b"unique", identity.hex())
+    return hash_of(UUID_BYTES, b"event" + topic + kind, text, *sorted(services or ()))
+
+
+def receiver_id(identity: bytes) -> bytes:
+    return hash_of(RECEIVER_BYTES, b"receiver" + identity)
 
 
 def record_fresh_id(producer: bytes, offset: int) -> bytes:

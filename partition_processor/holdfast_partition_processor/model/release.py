@@ -23,6 +23,7 @@ from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, 
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE, ON_FAILURE
+from holdfast_proto.events import SUBSCRIPTIONS
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.workers import version_at
 
@@ -48,6 +49,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     ),
     4: (
         c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold,
+        c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent,
         c.SetVersionUse, c.MoveInvocation,
     ),
 }  # fmt: skip
@@ -64,7 +66,10 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
     ),
     2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
     3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT,),
-    4: (M.ACQUIRE_PERMIT, M.RELEASE_PERMIT),
+    4: (
+        M.ACQUIRE_PERMIT, M.RELEASE_PERMIT,
+        M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT,
+    ),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
@@ -91,6 +96,8 @@ KEPT_CALLS_FORMAT = 4
 """From this format on, a call can be pinned to the version of its caller."""
 RESULT_IN_JOURNAL_FORMAT = 4
 """From this format on, OUTPUT holds a result only after the journal, which ends with it, is purged."""
+EVENTS_FORMAT = 4
+"""Introduced events, `Invoke.sent_ms` and `Invocation.first_incarnation`."""
 INPUT_DIGEST_FORMAT = 4
 """Introduced `Invocation.input_digest`."""
 HOLDS_FORMAT = 4
@@ -103,6 +110,8 @@ _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
+        case c.Invoke(sent_ms=sent_ms) if sent_ms:
+            return EVENTS_FORMAT
         case c.Invoke(deployment=pin) if pin:
             return KEPT_CALLS_FORMAT
         case c.Invoke(is_repeated=True):
@@ -143,6 +152,8 @@ def required_format(command: c.Command) -> int:
             return VERSION_USE_FORMAT
         case c.RegisterDeployment(deployment=deployment) if any(map(_declares_endings, deployment.services)):
             return ENDINGS_FORMAT
+        case c.RegisterDeployment(deployment=deployment) if any(map(_subscribes, deployment.services)):
+            return EVENTS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
             return 3
         case c.RegisterDeployment(deployment=c.Deployment(http=c.HttpEndpoint(native=True))):
@@ -167,6 +178,10 @@ def _declares_endings(service: c.Service) -> bool:
         owner.options.retry_on_max_attempts == "fail" or any(key in (DEADLINE, ON_FAILURE) for key, _ in owner.metadata)
         for owner in owners
     )
+
+
+def _subscribes(service: c.Service) -> bool:
+    return any(key == SUBSCRIPTIONS for handler in service.handlers for key, _ in handler.metadata)
 
 
 def without_traces(command: c.Command) -> c.Command:

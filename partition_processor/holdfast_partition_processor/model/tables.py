@@ -46,6 +46,11 @@ STEP_DECLARATIONS   b""                      limit id                        Ste
 RETAINED_PERMITS    b""                      invocation id, step u32         names of limits, for each thread
 LIMIT_HOLDERS       limit id                 index u32                       Holder
 LEFT_HOLDS          invocation id            ticket u64, lender's id         LeftHold
+EVENT_TOPICS        b""                      topic id                        Topic
+EVENTS_KEPT         topic id                 position u64                    KeptEvent
+EVENT_WAITS         topic id                 receiver, completion id u32     AwaitEvent
+EVENT_CURSORS       b""                      topic id, receiver              Cursor
+EVENT_PUBLICATIONS  b""                      partition key, event id         Publication
 JOBS                b""                      job id                          Job
 JOB_IDS             b""                      job id                          invocation ids, while it is selecting
 JOB_PARTS           b""                      job id                          JobPart
@@ -69,7 +74,15 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from holdfast_partition_processor.model.audit import AuditRecord
-from holdfast_partition_processor.model.command import Deployment, Failure, HandlerOptions, Message, ResponseSink
+from holdfast_partition_processor.model.command import (
+    AwaitEvent,
+    Deployment,
+    Failure,
+    HandlerOptions,
+    Message,
+    ResponseSink,
+)
+from holdfast_partition_processor.model.event import Cursor, KeptEvent, Publication, Topic
 from holdfast_partition_processor.model.flow import (
     FairShare,
     LimitRule,
@@ -262,6 +275,11 @@ RETAINED_PERMITS: Table[tuple[tuple[str, ...], ...]] = Table(
 )
 LIMIT_HOLDERS: Table[Holder] = Table("limit_holders", Holder, Division.GROUP_ID)
 LEFT_HOLDS: Table[LeftHold] = Table("left_holds", LeftHold, Division.GROUP_ID)
+EVENT_TOPICS: Table[Topic] = Table("event_topics", Topic, Division.SUB_ID)
+EVENTS_KEPT: Table[KeptEvent] = Table("events_kept", KeptEvent, Division.GROUP_ID)
+EVENT_WAITS: Table[AwaitEvent] = Table("event_waits", AwaitEvent, Division.GROUP_ID)
+EVENT_CURSORS: Table[Cursor] = Table("event_cursors", Cursor, Division.SUB_ID)
+EVENT_PUBLICATIONS: Table[Publication] = Table("event_publications", Publication, Division.SUB_ID)
 JOBS: Table[Job] = Table("jobs", Job, Division.REWRITTEN)
 JOB_IDS: Table[bytes] = Table("job_ids", bytes, Division.CATALOG)
 JOB_PARTS: Table[JobPart] = Table("job_parts", JobPart, Division.REWRITTEN)
@@ -279,6 +297,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     LIMIT_POSITIONS, LIMIT_FAIR_SHARES, LIMIT_RULE_BOOK, STEP_DECLARATIONS, RETAINED_PERMITS, STEP_RECORDS,
     LIMIT_HOLDERS, LEFT_HOLDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
+    EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
     RUN_COUNTS, PRODUCER_GAPS,
 )  # fmt: skip
@@ -413,6 +432,9 @@ class TimerKind(IntEnum):
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
     DEADLINE = 13  # Stops an invocation that has not ended.
     HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for detached steps.
+    EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.
+    EXPIRE_EVENTS = 25  # The id starts with a topic's.
+    EXPIRE_EVENT_RECORD = 26  # The id is a cursor's or a publication's.
     EXPIRE_PROMISE = 14  # The id is a hash of the promise's key; see `machine.objects.promises`.
 
 

@@ -21,7 +21,16 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from holdfast_partition_processor.model.command import Attach, Deployment, InvocationResponse, Invoke, NotifySignal
+from holdfast_partition_processor.model.command import (
+    Attach,
+    AwaitEvent,
+    Deployment,
+    InvocationResponse,
+    Invoke,
+    NotifySignal,
+    PublishEvent,
+)
+from holdfast_partition_processor.model.event import Cursor, KeptEvent, Publication
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.state_list import ListItem
@@ -216,6 +225,11 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     Invoke: lambda row: 600 + len(row.input),
     InvocationResponse: lambda row: 200 + len(row.notification),
     NotifySignal: lambda row: 200 + len(row.notification),
+    PublishEvent: lambda row: 600 + len(row.value) + len(row.headers) + 300 * len(row.subscribers),
+    AwaitEvent: lambda row: 400 + len(row.shown),
+    KeptEvent: lambda row: 200 + len(row.value),
+    Cursor: lambda row: 200 + 100 * len(row.taken),
+    Publication: lambda row: 200 + len(row.receipt),
     Attach: 200,
     Deployment: lambda row: 10_000 * (1 + len(row.services)),
     LimitState: 0,

@@ -57,6 +57,10 @@ class Connection(Protocol):
     async def signal(self, request: pb.SignalRequest) -> None:
         """Send a named signal to an invocation."""
 
+    async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
+        """Publish an event, and return who has received it."""
+        ...
+
     async def cancel(self, request: pb.AttachRequest) -> None:
         """Ask an invocation to end."""
 
@@ -147,6 +151,11 @@ class CodedConnection(Connection):
         if request.HasField("value"):
             request.value = encode(self._codec, request.value)
         await self._connection.signal(request)
+
+    async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
+        request.value = encode(self._codec, request.value)
+        request.headers[CODED_HEADER] = "1"
+        return await self._connection.publish(request)
 
     async def cancel(self, request: pb.AttachRequest) -> None:
         await self._connection.cancel(request)

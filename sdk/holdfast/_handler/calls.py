@@ -98,7 +98,7 @@ class Calls(msgspec.Struct, eq=False):
             parameter=parameter,
             key=handler.key or "",
             idempotency_key=idempotency_key,
-            headers=self._headers(headers),
+            headers=self.headers(headers),
             invocation_id_notification_idx=id_number,
             result_completion_id=number,
         )
@@ -117,7 +117,7 @@ class Calls(msgspec.Struct, eq=False):
         message = pb.CallCommandMessage(
             **target.fields(),
             idempotency_key=idempotency_key,
-            headers=self._headers(headers),
+            headers=self.headers(headers),
             invocation_id_notification_idx=self._journal.completion_id(),
             result_completion_id=self._journal.completion_id(),
             may_be_refused=True,
@@ -147,7 +147,7 @@ class Calls(msgspec.Struct, eq=False):
         self._open.add(call)
         return future
 
-    def _headers(self, headers: Mapping[str, str] | None) -> list[pb.Header] | None:
+    def headers(self, headers: Mapping[str, str] | None) -> list[pb.Header] | None:
         passed, trace = self._passed, self._invocation.trace
         if passed is None:
             passed = self._passed = passed_on(self._definition.passed_headers, self._invocation.raw_headers)
@@ -203,7 +203,7 @@ class Calls(msgspec.Struct, eq=False):
             key=handler.key or "",
             invoke_time=self._invoke_time_ms(delay),
             idempotency_key=idempotency_key,
-            headers=self._headers(headers),
+            headers=self.headers(headers),
             invocation_id_notification_idx=number,
         )
         replayed = Arguments(definition.parameters.signature, args, kwargs) if journal.commands_left else None
@@ -217,7 +217,7 @@ class Calls(msgspec.Struct, eq=False):
             **target.fields(),
             invoke_time=self._invoke_time_ms(delay),
             idempotency_key=idempotency_key,
-            headers=self._headers(headers),
+            headers=self.headers(headers),
             invocation_id_notification_idx=self._journal.completion_id(),
         )
         return self._issue_send(message, target.body)

@@ -20,5 +20,7 @@ DEADLINE_FEATURES = 5
 """From this level on, a node enforces the deadlines of calls."""
 HOLD_FEATURES = 5
 """From this level on, a node knows the commands that acquire and release a permit."""
+EVENT_FEATURES = 5
+"""From this level on, a node knows the commands for events."""
 
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"

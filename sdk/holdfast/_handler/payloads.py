@@ -35,11 +35,12 @@ _PAYLOADS: dict[int, str] = {
     MessageType.COMPLETE_AWAKEABLE: _VALUE,
     MessageType.PROPOSE_RUN_COMPLETION: _VALUE,
     MessageType.SEND_SIGNAL: _VALUE,
+    MessageType.PUBLISH_EVENT: _VALUE,
     MessageType.CALL: "parameter",
     MessageType.ONE_WAY_CALL: "parameter",
 }
 """By frame type, the field that carries the user's data, as a `Value`, as bytes or as repeated bytes."""
-_CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL)
+_CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT)
 
 Convert = Callable[[Codec, bytes], bytes]
 

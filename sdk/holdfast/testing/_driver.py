@@ -366,6 +366,10 @@ class EngineConnection(Connection):
     async def signal(self, request: pb.SignalRequest) -> None:
         await self._driver.ask("Signal", request)
 
+    async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
+        response: pb.PublishResponse = await self._driver.ask("Publish", request)
+        return response
+
     async def cancel(self, request: pb.AttachRequest) -> None:
         await self._driver.ask("Cancel", request)
 

@@ -93,6 +93,7 @@ _INGRESS: dict[str, list[tuple[str, str, Any]]] = {
         ("POST", "/holdfast/invocation/{waiting}/signal/go/reject", 1),
     ],
     "awakeables": [("POST", f"/holdfast/awakeables/{{awakeable}}/{verb}", "x") for verb in ("resolve", "reject")],
+    "events": [("POST", "/holdfast/events/{service}.stored/new", "x")],
     "health": [("GET", "/holdfast/health", None)],
 }
 _SCHEDULE = {"name": "{schedule}", "target": "{service}/k/store", "input": "x", "every": "9d"}
@@ -217,6 +218,7 @@ def _fields(method: Any, data: Data) -> dict[str, Any]:
         "StreamRequest": {"invocation": {"invocation_id": ended}},
         "StreamUrlRequest": {"invocation": {"invocation_id": ended}},
         "SignalRequest": {"invocation": {"invocation_id": waiting}, "name": "go", "value": b"1"},
+        "PublishRequest": {"event": f"{data.service}.stored", "key": "new", "value": b'"x"'},
         "GetServiceRequest": {"name": data.service},
         "GetDeploymentRequest": {"id": data.deployment},
         "RemoveDeploymentRequest": {"id": _removable(data)},

@@ -7,6 +7,7 @@ import os
 
 from holdfast import (
     Context,
+    Event,
     ObjectContext,
     RetryPolicy,
     Service,
@@ -35,7 +36,7 @@ def services_of(name: str) -> list:
     """Return an object with this name, and a workflow that is named after it."""
     box, flow = VirtualObject(name), Workflow(f"{name}_flow")
 
-    @box.handler
+    @box.handler(on=Event(f"{name}.stored", str))
     async def store(ctx: ObjectContext, value: str) -> str:
         ctx.set("value", value)
         ctx.state_list("values", str).append(value)

@@ -13,7 +13,15 @@ from holdfast_partition_processor.leader import timers
 from holdfast_partition_processor.leader.timer_queue import CLEANUP_RANGE_MS, READ_AHEAD_MS, TimerQueues, due_ms_of
 from holdfast_partition_processor.leader.timers import FIRED_AT_ONCE, IN_MEMORY, TimerService
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import HandlerType, InvokedBy, ScheduleSpec, Target, TimerFired
+from holdfast_partition_processor.model.command import (
+    AwaitEvent,
+    HandlerType,
+    InvokedBy,
+    ResponseSink,
+    ScheduleSpec,
+    Target,
+    TimerFired,
+)
 from holdfast_partition_processor.model.flow import Limit, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
@@ -52,6 +60,11 @@ class Fixture:
             self.storage.put(t.SCHEDULES, b"", subject, Schedule(subject, ScheduleSpec("", target, b""), "", *[0] * 5))
         elif kind is TimerKind.LIMIT:
             self.storage.put(t.LIMITS, b"", subject, LimitState(subject.hex(), Limit(len(service)), None, 0))
+        elif kind is TimerKind.EVENT_TIMEOUT:
+            wait = AwaitEvent(
+                subject[:16], subject[16:], ResponseSink(subject, 0, 0), "", service, False, 0, 0, 0, 0, 1
+            )
+            self.storage.put(t.EVENT_WAITS, subject[:16], made[17:], wait)
         elif kind is TimerKind.EXPIRE_STATE:
             self.storage.put(t.EXPIRING, b"", made, t.StateKey(t.object_group(service, subject.hex()), b"name"))
         elif kind is TimerKind.EXPIRE_PROMISE:

@@ -12,7 +12,7 @@ from google.protobuf import text_format
 from google.protobuf.message import Message
 
 from holdfast._values.wire import to_attributes
-from holdfast_partition_processor.model.command import HandlerType, ResolvedCall, StoredFrame, Target
+from holdfast_partition_processor.model.command import HandlerType, ResolvedCall, ResolvedEvent, StoredFrame, Target
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -60,6 +60,8 @@ def frame_of(words: list[str], names: Names) -> StoredFrame:
     if isinstance(message, pb.AcquirePermitCommandMessage):
         use = Use(message.name, Limit(int(options.get("at-once", 1))))
         resolved = ResolvedCall(target_of("greeter/greet"), flow=Flow((use,)))
+    if code in (M.PUBLISH_EVENT, M.AWAIT_EVENT):
+        resolved = ResolvedCall(target_of("greeter/greet"), event=ResolvedEvent(is_private="private" in arguments))
     return StoredFrame(code, message.SerializeToString(), resolved)
 
 
@@ -224,6 +226,26 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
     "release": (
         M.RELEASE_PERMIT,
         lambda a, o, n: pb.ReleasePermitCommandMessage(acquisition=int(a[0]), calls=map(int, a[1:])),
+    ),
+    "publish-event": (
+        M.PUBLISH_EVENT,
+        lambda a, o, n: pb.PublishEventCommandMessage(
+            event=a[0], key=a[1], value=_value(a[2]), result_completion_id=int(a[3])
+        ),
+    ),
+    "await-event": (
+        M.AWAIT_EVENT,
+        lambda a, o, n: pb.AwaitEventCommandMessage(
+            event=a[0],
+            key=a[1],
+            result_completion_id=int(a[2]),
+            cancels="cancels" in a,
+            **{name: int(o[name]) for name in o},
+        ),
+    ),
+    "withdraw-wait": (
+        M.WITHDRAW_EVENT_WAIT,
+        lambda a, o, n: pb.WithdrawEventWaitCommandMessage(event=a[0], key=a[1], wait=int(a[2])),
     ),
     "eager": (M.GET_EAGER_STATE, _eager),
     "eager-keys": (

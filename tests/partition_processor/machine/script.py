@@ -34,9 +34,17 @@ from holdfast_partition_processor.model.action import (
     StallChanged,
 )
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
+from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.hold import FIRST_TICKET
-from holdfast_partition_processor.model.ids import invocation_id_of, limit_id, schedule_id
+from holdfast_partition_processor.model.ids import (
+    event_id,
+    invocation_id_of,
+    limit_id,
+    receiver_id,
+    schedule_id,
+    topic_id,
+)
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
@@ -228,6 +236,35 @@ class World:
             weight = int(options["weight"])
             return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT, step=1, weight=weight)
         return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT)
+
+    def client_event(self, words: list[str]) -> c.PublishEvent:
+        """``client-event paid k 5 key=one services=greeter``: an event with an idempotency key and a limited token."""
+        (name, key, value), options = options_of(words)
+        topic, services = topic_id(name, key), (options["services"],) if "services" in options else None
+        identity = event_id(topic, services, options.get("key", self._index.to_bytes(8)))
+        audience = Audience(includes_private=False, services=services)
+        return c.PublishEvent(topic, name, key, identity, value.encode(), b"", (), audience, 60_000, True, request=1)
+
+    def remote_wait(self, words: list[str]) -> c.AwaitEvent:
+        """``remote-wait a:1 paid k since=5 sent=9``: a wait from a partition with a clock of its own."""
+        (sink, name, key), options = options_of(words)
+        return c.AwaitEvent(
+            id=topic_id(name, key),
+            receiver=receiver_id(b""),
+            sink=self._sink(sink, MessageType.AWAIT_EVENT_COMPLETION),
+            shown=name,
+            service="greeter",
+            is_private=False,
+            since_ms=int(options["since"]),
+            since_index=0,
+            after=0,
+            sent_ms=int(options["sent"]),
+            until_ms=0,
+        )
+
+    def remote_withdrawal(self, words: list[str]) -> c.WithdrawWait:
+        sink = self._sink(words[0], MessageType.AWAIT_EVENT_COMPLETION)
+        return c.WithdrawWait(topic_id(words[1], words[2]), receiver_id(b""), sink)
 
     def _sink(self, text: str, code: MessageType) -> c.ResponseSink:
         who, number = text.split(":")
@@ -483,6 +520,10 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
+    "client-event": World.client_event,
+    "remote-wait": World.remote_wait,
+    "remote-withdrawal": World.remote_withdrawal,
+    "event-cancels": lambda world, words: c.CancelByEvent(world.id_of(words[0]), int(words[1]), 0, c.Failure(409, "x")),
     "put-job": _put_job,
     "add-job-items": lambda world, words: c.AddJobItems(words[0], tuple(map(world.id_of, words[1:])), 1),
     "advance-job": lambda _, words: c.AdvanceJobPart(words[0], PartStage[words[1].upper()], 1),

@@ -9,9 +9,10 @@ from typing import Any
 
 import msgspec
 
+from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Failure, InvocationResponse, ResponseSink, Target
+from holdfast_partition_processor.model.command import AwaitEvent, Failure, InvocationResponse, ResponseSink, Target
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Waiting
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import Storage
@@ -32,6 +33,7 @@ _HIDDEN_FIELDS = {
     "modified_ms",
     "by",
     "incarnation",
+    "first_incarnation",
     "input_digest",
     "last_progress_ms",
     "execute_at_ms",
@@ -115,6 +117,8 @@ class Formatter:
 
     def _timer(self, timer: bytes) -> str:
         kind, who, extra = t.parts_of_timer(timer)
+        if kind in topics.TIMERS:
+            return f"{kind.name} {who[-2:].hex()}{f' {extra}' if extra else ''}"
         return f"{kind.name} {self._name(who)}{f' {extra}' if extra else ''}"
 
     def _key(self, table: str, group: bytes, sub: bytes) -> str:
@@ -172,6 +176,12 @@ class Formatter:
                 return str(int.from_bytes(sub, "big"))
             case "audit_index":
                 return f"{group.decode()} {int.from_bytes(sub, 'big') if len(sub) == 8 else sub.decode()}"
+            case "event_topics" | "event_cursors" | "event_publications":
+                return sub[-2:].hex()
+            case "events_kept":
+                return f"{group[-2:].hex()} {int.from_bytes(sub[:6], 'big')}.{int.from_bytes(sub[6:], 'big')}"
+            case "event_waits":
+                return f"{group[-2:].hex()} {sub[6:8].hex()} {int.from_bytes(sub[8:], 'big')}"
             case "dedup":
                 return str(int.from_bytes(sub, "big"))
             case _:
@@ -219,6 +229,8 @@ class Formatter:
                 return (
                     f"response to {self._value(sink)}: {self._text(show_frame(encode_frame(sink.notification, body)))}"
                 )
+            case AwaitEvent(sink=sink, since_ms=since, until_ms=until):
+                return f"{value.shown} for {self._value(sink)} since {since}" + (f" until {until}" if until else "")
             case msgspec.Struct():
                 fields = zip(value.__struct_fields__, _defaults(type(value)), strict=True)
                 shown = [(name, getattr(value, name)) for name, default in fields if getattr(value, name) != default]

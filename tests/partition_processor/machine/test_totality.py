@@ -10,9 +10,10 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
+from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest
-from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
@@ -131,12 +132,33 @@ messages = st.one_of(
         st.integers(0, 4),
         st.lists(st.integers(0, 4), max_size=2),
     ),
+    st.builds(
+        lambda n: (
+            MessageType.PUBLISH_EVENT,
+            pb.PublishEventCommandMessage(event="e", key="k", result_completion_id=n),
+        ),
+        small,
+    ),
+    st.builds(
+        lambda n, cancels, times: (
+            MessageType.AWAIT_EVENT,
+            pb.AwaitEventCommandMessage(event="e", key="k", result_completion_id=n, cancels=cancels, **times),
+        ),
+        small,
+        st.booleans(),
+        st.dictionaries(st.sampled_from(["timeout_ms", "until_ms", "since_ms"]), st.sampled_from([0, 5, 2**64 - 1])),
+    ),
+    st.builds(
+        lambda n: (MessageType.WITHDRAW_EVENT_WAIT, pb.WithdrawEventWaitCommandMessage(event="e", key="k", wait=n)),
+        small,
+    ),
     st.just((MessageType.OUTPUT, pb.OutputCommandMessage(failure=pb.Failure()))),
     st.just((MessageType.END, pb.EndMessage())),
 )
 tickets = st.integers(FIRST_TICKET, FIRST_TICKET + 2) | numbers
 resolved_call = st.builds(
-    lambda kind: c.ResolvedCall(c.Target("s", "h", None, kind)), st.sampled_from([c.HandlerType.SERVICE])
+    lambda kind: c.ResolvedCall(c.Target("s", "h", None, kind), event=c.ResolvedEvent()),
+    st.sampled_from([c.HandlerType.SERVICE]),
 )
 good_frames = st.builds(
     lambda pair, r: c.StoredFrame(int(pair[0]), pair[1].SerializeToString(), r), messages, resolved_call
@@ -165,6 +187,10 @@ specs = st.builds(
     st.sampled_from(c.Overlap), st.sampled_from(c.Missed), numbers,
 )  # fmt: skip
 times = st.lists(numbers, max_size=3).map(tuple)
+topic_ids = st.just(topic_id("e", "k")) | bodies
+receivers = st.just(bytes(8)) | bodies
+subscribers = st.lists(st.builds(c.Subscriber, targets, st.booleans(), numbers, numbers, flows), max_size=2).map(tuple)
+flags = st.booleans()
 message_commands = st.one_of(
     st.builds(c.PutSchedule, ids, specs, st.sampled_from(["", "s"]), st.booleans(), small),
     st.builds(c.DropSchedule, ids, st.sampled_from(["", "s"]), small),
@@ -182,6 +208,16 @@ message_commands = st.one_of(
     st.builds(c.ReleaseHold, limit_ids, numbers, ids, tickets),
     st.builds(c.LendHold, ids, ids, tickets, texts),
     st.builds(c.ReturnHold, ids, ids, tickets),
+    st.builds(
+        c.PublishEvent, topic_ids, texts, texts, record_ids, bodies, bodies, subscribers, st.just(Audience()), numbers,
+        flags, st.none() | sinks, bodies, bodies, small,
+    ),
+    st.builds(
+        c.AwaitEvent, topic_ids, receivers, sinks, texts, texts, flags, numbers, numbers, numbers, numbers, numbers,
+        flags, numbers,
+    ),
+    st.builds(c.WithdrawWait, topic_ids, receivers, sinks),
+    st.builds(c.CancelByEvent, ids, small, small, failures),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),
@@ -189,7 +225,7 @@ message_commands = st.one_of(
     st.builds(c.QueuedCallFound, ids, numbers),
     st.builds(c.LimitTaken, ids, limit_ids),
     st.builds(c.LeaveLimit, limit_ids, st.just(b"") | ids),
-)
+)  # fmt: skip
 decisions = st.builds(c.Retry, numbers) | st.just(c.Pause()) | st.just(c.GiveUp())
 deployments = st.builds(
     c.Deployment, texts, texts, numbers, texts, numbers, numbers,

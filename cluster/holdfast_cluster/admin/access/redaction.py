@@ -99,14 +99,14 @@ def _any_of(*patterns: str) -> re.Pattern[str]:
 
 _WAIT = _any_of(
     r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
-    r"(?:sleep|step|promise|result of|completion|awakeable|signal)\b.*",
+    r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
     rf"(?:id of the )?call of {_TARGET}",
 )
 _CAUSE = _any_of(
     r"(?:this node knows no leader|the cluster is paused|it is scheduled to start|the limit |an operator pause).*",
     r"(?:its next attempt is about|its partition runs the|its object has a large|its handler runs|it sleeps).*",
     r"it is queued, because its app is full: ",
-    r"it waits for (?:completion|its awakeable|signal|the signal|the result of|the promise) .*",
+    r"it waits for (?:completion|its awakeable|signal|the signal|the result of|the promise|the event) .*",
     r"it was cancelled, and its handler .*",
     r"inv_\w+ holds .*",
     rf"it waits for its call of {_TARGET}",
@@ -125,6 +125,7 @@ _RESULT = _any_of(
 _WHOLE = _any_of(".*")
 _DETAILS: Mapping[int, re.Pattern[str]] = {
     MessageType.OUTPUT: _RESULT,
+    MessageType.PUBLISH_EVENT: _any_of(rf"[^\[]+\[{_QUOTED}\] "),
     MessageType.CALL: _any_of(_TARGET),
     MessageType.ONE_WAY_CALL: _any_of(_TARGET),
     **dict.fromkeys(
@@ -136,6 +137,9 @@ _DETAILS: Mapping[int, re.Pattern[str]] = {
             MessageType.PEEK_PROMISE,
             MessageType.ATTACH_INVOCATION,
             MessageType.GET_INVOCATION_OUTPUT,
+            MessageType.PUBLISH_EVENT_COMPLETION,
+            MessageType.AWAIT_EVENT,
+            MessageType.WITHDRAW_EVENT_WAIT,
             MessageType.SET_ATTRIBUTES,
             MessageType.ACQUIRE_PERMIT,
             MessageType.ACQUIRE_PERMIT_COMPLETION,

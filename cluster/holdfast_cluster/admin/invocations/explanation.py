@@ -17,6 +17,7 @@ import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
+from urllib.parse import quote
 
 import msgspec
 
@@ -458,6 +459,12 @@ def _command_cause(row: Invocation, storage: TableReader, command: OpenCommand, 
         case MessageType.GET_PROMISE:
             text = f"it waits for the promise {shown.detail!r} of {row.target.service}/{row.target.key}"
             return Cause(text, since, "a handler of this workflow has to resolve or reject it")
+        case MessageType.AWAIT_EVENT:
+            wait = protocol_pb2.AwaitEventCommandMessage.FromString(command.body)
+            remedy = f"a handler or client publishes it: POST /holdfast/events/{wait.event}/{quote(wait.key, safe='')}"
+            if row.is_private:
+                remedy = "another handler has to publish it; the events of clients don't reach a private handler"
+            return Cause(f"it waits for the event {shown.detail}", since, remedy)
         case MessageType.RUN:
             remedy = "it continues when the step ends; if it hangs, `cancel` and `kill` do not wait for it"
             text = f"its step {shown.name!r} has no outcome yet"

@@ -253,6 +253,19 @@ def _other_invocation(message: pb.AttachInvocationCommandMessage | pb.GetInvocat
             return message.invocation_id
 
 
+def _event(message: Any) -> str:
+    return f"{message.event}[{message.key!r}]"
+
+
+def _await_event(message: pb.AwaitEventCommandMessage) -> str:
+    since = f" since {format_time(message.since_ms)}" if message.HasField("since_ms") else ""
+    if message.cancels:
+        return f"{_event(message)}{since}, which cancels it"
+    if message.HasField("timeout_ms"):
+        return f"{_event(message)}{since}, for up to {format_duration(message.timeout_ms)}"
+    return _event(message) + since + (f", until {format_time(message.until_ms)}" if message.until_ms else "")
+
+
 def _attributes(message: pb.SetAttributesCommandMessage) -> str:
     return listed(
         [
@@ -290,6 +303,9 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.ACQUIRE_PERMIT: _acquire_permit,
     M.RELEASE_PERMIT: lambda m: "",
     M.TRIM_LIST: _trim_list,
+    M.PUBLISH_EVENT: lambda m: f"{_event(m)} {format_payload(m.value.content)}",
+    M.AWAIT_EVENT: _await_event,
+    M.WITHDRAW_EVENT_WAIT: _event,
     M.READ_LIST: lambda m: f"{_key(m.key)}[{m.start}:{m.stop if m.HasField('stop') else ''}]",
 }
 assert _COMMANDS.keys() == COMMAND_MESSAGES.keys(), "every command has a description"
@@ -314,6 +330,7 @@ def open_commands(
     """Return the commands without a result, by completion id, in journal order. ``wanted`` restricts the ids."""
     sub = t.sortable_id(row.id)
     found: dict[int, OpenCommand] = {}
+    withdrawn: set[int] = set()
     first = max(0, row.journal_length - LOOK_BACK_FRAMES_MAX)
     for index in range(row.journal_length - 1, first - 1, -1):
         if wanted is not None and len(found) == len(wanted):
@@ -324,9 +341,11 @@ def open_commands(
         code = HEADER.unpack_from(frame.raw)[0]
         if not is_command(code):
             continue
+        if code == M.WITHDRAW_EVENT_WAIT:
+            withdrawn.add(pb.WithdrawEventWaitCommandMessage.FromString(frame.raw[HEADER_BYTES:]).wait)
         shown = describe(code, frame.raw[HEADER_BYTES:])
         number = shown.completion_id
-        if number == 0 or (wanted is not None and number not in wanted):
+        if number == 0 or number in withdrawn or (wanted is not None and number not in wanted):
             continue
         if storage.get(t.COMPLETED_COMMANDS, sub, completion_key(number)) is None:
             found[number] = OpenCommand(code, frame.raw[HEADER_BYTES:], shown, frame.appended_ms)

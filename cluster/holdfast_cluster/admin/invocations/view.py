@@ -70,6 +70,8 @@ _VERBS: dict[int, str] = {
     MessageType.RUN: "step",
     MessageType.ACQUIRE_PERMIT: "a permit of the limit",
     MessageType.GET_PROMISE: "promise",
+    MessageType.AWAIT_EVENT: "event",
+    MessageType.PUBLISH_EVENT: "receipt of the event",
     MessageType.ATTACH_INVOCATION: "result of",
     MessageType.ONE_WAY_CALL: "id of the call of",
 }

@@ -11,10 +11,13 @@ const KINDS = {
 	OneWayCall: ["call", "sends"],
 	Sleep: ["sleep", "sleeps"],
 	GetPromise: ["suspended", "promise"],
+	AwaitEvent: ["suspended", "event"],
+	PublishEvent: ["call", "publishes"],
+	WithdrawEventWait: ["suspended", "stops waiting for"],
 	Awakeable: ["suspended", "awakeable"]
 };
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
-const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Output|Input)/;
+const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Withdraw|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
 function factsOf(details, stepName) {
@@ -82,10 +85,12 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 							? entry.detail.split(/ = | is /)[0]
 							: /List$/.test(kind)
 								? entry.detail.split(/ \+= |: (?:keep|drop) the |\[-?\d+:-?\d*\]$/)[0]
-								: "")),
+								: /Event/.test(kind)
+									? entry.detail.split(/(?<=['"]\])[ ,]/)[0]
+									: "")),
 			start: at(entry),
 			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
-			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output/.test(kind) ? entry.detail : "",
+			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output|Event/.test(kind) ? entry.detail : "",
 			result: result?.detail,
 			failed: entry.failed || awaitsRetry || isRetried || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),

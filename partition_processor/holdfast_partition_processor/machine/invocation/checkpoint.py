@@ -20,6 +20,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, original_input, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
@@ -27,6 +28,7 @@ from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.release import EVENTS_FORMAT
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -50,6 +52,11 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     entry.value.content = message.input
     body = entry.SerializeToString()
     raw = HEADER.pack(MessageType.INPUT, 0, len(body)) + body
+    if update.row.awaits_events:
+        waits.withdraw_all(context, update)
+    if context.format >= EVENTS_FORMAT:
+        first = update.row.first_incarnation or update.row.incarnation
+        update.row = replace(update.row, awaits_events=False, first_incarnation=first)
     if update.sleeps:
         lifecycle.drop_sleeps(context, update)
     if update.row.list_bytes:

@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import (
     failure_handler,
     left_calls,
@@ -119,6 +120,7 @@ def create(context: ApplyContext, command: Invoke) -> None:
         flow=command.flow,
         attributes=command.attributes,
         call_seed=run,
+        sent_ms=command.sent_ms,
     )
     if run > FIRST_RUN:
         row = references.as_later_run(row, run)
@@ -402,6 +404,8 @@ def finish(
         context.respond(sink, value, failure)
     if row.status is not _INVOKED or update.sleeps > 0:
         _drop_pending(context, update)
+    if row.awaits_events:
+        waits.withdraw_all(context, update)
     if row.list_bytes:
         list_reads.release(context, update)
     if (retention_ms := retention.retention_ms(row)) > 0:

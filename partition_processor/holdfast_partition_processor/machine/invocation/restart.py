@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import lifecycle, references
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
@@ -158,6 +159,8 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
     new.journal_bytes = len(input_frame.raw)
     if command.keep_through:
         _copy_entries(context, old, new, command.keep_through, dict(command.calls))
+        if row.awaits_events:
+            waits.register_copied(context, row, new)
         if row.list_bytes:
             list_reads.pin_copied(context, new)
     return new

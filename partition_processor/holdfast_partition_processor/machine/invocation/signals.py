@@ -14,7 +14,12 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import left_calls, lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.journal.notification import named_signal_key, sent_key, signal_key
+from holdfast_partition_processor.machine.journal.notification import (
+    failure_message,
+    named_signal_key,
+    sent_key,
+    signal_key,
+)
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -96,6 +101,16 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     is_from_caller = not command.request
     if not (is_from_caller and update.row.stop is not None and was_just_cancelled(context, update)):
         request_cancel(context, update, _CANCEL)
+
+
+def apply_cancel_by_event(context: ApplyContext, command: c.CancelByEvent) -> None:
+    """Cancel an invocation for an event. A second cancellation would interrupt the handler while it undoes its work."""
+    update = load(context, command.id)
+    if update is None or update.row.status is Status.COMPLETED or not update.row.has_started:
+        return
+    if (update.row.incarnation, update.row.cancelled_ms) == (command.incarnation, command.cancelled_ms):
+        signal = pb.Notification(signal_id=SIGNAL_CANCEL, failure=failure_message(command.cause))
+        request_cancel(context, update, signal)
 
 
 def was_just_cancelled(context: ApplyContext, update: InvocationUpdate) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
@@ -76,6 +77,9 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         return
     if kind is TimerKind.HOLD:
         holds.on_timer(context, invocation_id, extra)
+        return
+    if kind in topics.TIMERS:
+        topics.on_timer(context, kind, invocation_id, extra)
         return
     if kind is TimerKind.LIMIT:
         permits.on_timer(context, invocation_id)

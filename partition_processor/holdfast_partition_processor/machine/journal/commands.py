@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from google.protobuf.message import Message
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import references, step_failures
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
@@ -334,6 +335,7 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.ATTACH_INVOCATION: attach,
     M.GET_INVOCATION_OUTPUT: _get_output,
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
+    M.WITHDRAW_EVENT_WAIT: waits.withdraw,
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
 }

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import (
     attributes,
     checkpoint,
@@ -157,6 +158,8 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.STEP_LIMIT: _step_limit,
     MessageType.ACQUIRE_PERMIT: holds.acquire,
     MessageType.COMPLETE_PROMISE: complete_promise,
+    MessageType.PUBLISH_EVENT: waits.publish,
+    MessageType.AWAIT_EVENT: waits.await_event,
     MessageType.SET_ATTRIBUTES: _attributes,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
         context, update, report

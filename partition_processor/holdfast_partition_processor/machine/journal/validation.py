@@ -42,6 +42,7 @@ from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
@@ -130,6 +131,17 @@ def _check_call(name: str, message: CallMessage) -> None:
         raise InvalidFrame(f"{name}: the idempotency key is empty")
     if message.scope or message.limit_key:
         _check_scope(name, message.scope, message.limit_key)
+
+
+def _check_event(name: str, message: Any) -> None:
+    try:
+        events.check_name(message.event)
+        events.check_key(message.event, message.key)
+        if isinstance(message, pb.PublishEventCommandMessage):
+            events.check_size(message.event, len(message.value.content), may_be_encoded=True)
+            events.check_retention(message.event, message.retention_ms or events.RETENTION_MS)
+    except events.BadEvent as error:
+        raise InvalidFrame(f"{name}: {error}") from None
 
 
 def _check_step(name: str, message: Any) -> None:
@@ -265,6 +277,9 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.READ_LIST: (_check_state_key, _KEYED),
     M.ACQUIRE_PERMIT: (None, _EVERY_HANDLER),
     M.RELEASE_PERMIT: (None, _EVERY_HANDLER),
+    M.PUBLISH_EVENT: (_check_event, _EVERY_HANDLER),
+    M.AWAIT_EVENT: (_check_event, _EVERY_HANDLER),
+    M.WITHDRAW_EVENT_WAIT: (_check_event, _EVERY_HANDLER),
 }
 """For each journal command, the check of its message and the handlers that may send it."""
 assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"

@@ -42,6 +42,9 @@ _NAMES = {
     M.READ_LIST: "read list",
     M.ACQUIRE_PERMIT: "hold",
     M.RELEASE_PERMIT: "release",
+    M.PUBLISH_EVENT: "publish",
+    M.AWAIT_EVENT: "wait for event",
+    M.WITHDRAW_EVENT_WAIT: "stop waiting for event",
 }
 assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
 PATCHED = "patched "
@@ -51,10 +54,13 @@ _IGNORED_FIELDS = {
     M.CALL: ("held", "may_be_refused"),
     M.ONE_WAY_CALL: ("invoke_time",),
     M.SET_ATTRIBUTES: ("attributes",),
+    M.PUBLISH_EVENT: ("retention_ms",),
+    M.AWAIT_EVENT: ("timeout_ms", "until_ms", "since_ms"),
     M.ACQUIRE_PERMIT: ("limit", "timeout_ms", "indexes"),
     M.RELEASE_PERMIT: ("steps", "awaited", "calls"),
 }
 """Fields that may differ on replay: absolute times, purely informational attributes, and what only the node reads."""
+_WITH_HEADERS = (pb.CallCommandMessage, pb.OneWayCallCommandMessage, pb.PublishEventCommandMessage)
 _FAILURES: dict[type, str] = {
     pb.SendSignalCommandMessage: "failure",
     pb.CompleteAwakeableCommandMessage: "failure",
@@ -95,9 +101,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
     for field in ignored:
         before.ClearField(field)
         now.ClearField(field)
-    if calls := [
-        each for each in (before, now) if isinstance(each, pb.CallCommandMessage | pb.OneWayCallCommandMessage)
-    ]:
+    if calls := [each for each in (before, now) if isinstance(each, _WITH_HEADERS)]:
         drop_varying_headers(*calls)
         for call in calls:
             call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
@@ -143,7 +147,7 @@ def _value_field(command: Message) -> tuple[Any, str]:
     match command:
         case pb.CallCommandMessage() | pb.OneWayCallCommandMessage():
             return command, "parameter"
-        case pb.SetStateCommandMessage():
+        case pb.SetStateCommandMessage() | pb.PublishEventCommandMessage():
             return command.value, "content"
         case pb.CompletePromiseCommandMessage() if command.HasField("completion_value"):
             return command.completion_value, "content"
@@ -190,6 +194,10 @@ def describe(code: int, body: bytes) -> str:
             return f"{name} {message.service_name}{key}/{message.handler_name}"
         case pb.SendSignalCommandMessage():
             return f"{name} {message.target_invocation_id}"
+        case pb.AwaitEventCommandMessage(cancels=True):
+            return f"cancel on event {message.event}[{message.key!r}]"
+        case pb.PublishEventCommandMessage() | pb.AwaitEventCommandMessage() | pb.WithdrawEventWaitCommandMessage():
+            return f"{name} {message.event}[{message.key!r}]"
         case pb.SleepCommandMessage() if message.name.startswith(PATCHED):
             return f'{PATCHED}"{message.name.removeprefix(PATCHED)}"'
         case _:

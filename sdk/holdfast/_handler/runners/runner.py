@@ -145,11 +145,11 @@ def _is_logging(frame: FrameType) -> bool:
     return is_logging
 
 
-def check_awaited(remedy: str) -> None:
-    """Raise UsageError if the handler discards the future of ``ctx.sleep``, and so would not sleep at all."""
+def check_awaited(remedy: str, method: str = "sleep") -> None:
+    """Raise UsageError if the handler discards the future of this method, and so would not wait at all."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, "sleep"):
-        raise UsageError(f"this sleep is never awaited, in {innermost(frame)}: write `{remedy}`")
+    if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, method):
+        raise UsageError(f"this {method} is never awaited, in {innermost(frame)}: write `{remedy}`")
 
 
 def _is_call_of(frame: FrameType, method: str) -> bool:

@@ -19,7 +19,7 @@ from typing import Any
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.open_calls import SAGA_BLOCK, OpenCall, OpenCalls, SagaBlock
 from holdfast._handler.runners.loop import InvocationLoop
-from holdfast._handler.runners.runner import DurableFuture
+from holdfast._handler.runners.runner import DurableFuture, SignalFuture
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, cancel_task
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.asyncio_internals import awaited_future, gathered_futures
@@ -182,6 +182,8 @@ def _awaited_by(future: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]]:
 
 def _is_work(future: asyncio.Future[Any]) -> bool:
     """Return whether the future is that of a step or a call, unlike a sleep or a signal, which do nothing."""
+    if isinstance(future, SignalFuture):
+        return False
     return isinstance(future, DurableFuture) and (getattr(future, "is_step", False) or future.on_cancel is not None)
 
 

@@ -1,0 +1,1 @@
+"""Events: publishing them, and the waits for them."""

@@ -1,0 +1,362 @@
+"""The topic's side of events: it keeps them, calls their subscribers, and matches them with waits.
+
+::
+
+    PublishEvent ─▶ Invoke, for each subscriber
+          │
+          ▼  kept
+    | e1 | e2 | e3 |  ◀── AwaitEvent takes the first event after `since` and its receiver's cursor, or is stored
+           ▲              WithdrawWait deletes the wait, or gives back the event that it has taken
+         cursor
+
+The timeout of a wait is a timer of the topic, so one log decides whether the event or the timeout came first.
+`model.event` defines the terms, and `waits` is the invocation's side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.event import (
+    POSITION_TIME_SHIFT,
+    RECEIVER_BYTES,
+    TOPIC_ID_BYTES,
+    Cursor,
+    Eviction,
+    KeptEvent,
+    Publication,
+    Topic,
+    position_at,
+    position_key,
+)
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of
+from holdfast_partition_processor.model.tables import TimerKind
+from holdfast_proto import events
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import value_prefix
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+
+TIMERS = frozenset({TimerKind.EVENT_TIMEOUT, TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD})
+_NO_RECEIVER = bytes(RECEIVER_BYTES)
+
+
+# ------------------------------------------------------------ publishing
+
+
+def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
+    """Deliver and keep an event, unless it was published before. The reply's detail is the receipt."""
+    if len(command.id) != TOPIC_ID_BYTES or len(command.event_id) != INVOCATION_ID_BYTES - PARTITION_KEY_BYTES:
+        context.reply(command.request, Outcome.INVALID, "the event has a malformed id")
+        return
+    record_id = command.id[:PARTITION_KEY_BYTES] + command.event_id
+    earlier = context.storage.get(t.EVENT_PUBLICATIONS, b"", record_id) if command.may_repeat else None
+    if earlier is not None:
+        _answer_repetition(context, command, earlier)
+        return
+    if not _make_room(context, command):
+        problem = f"{events.KEPT_MAX:,} events with this key are kept, and this token may not displace those of others"
+        context.reply(command.request, Outcome.GONE, problem)
+        return
+    position, event = _keep(context, command)
+    handlers = dict(_call_subscriber(context, command, position, each) for each in command.subscribers)
+    receipt = msgspec.json.encode(events.Receipt(handlers, _offer(context, command.id, position, event))).decode()
+    if command.may_repeat:
+        context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, Publication(receipt, command.token, command.digest))
+        due_ms = max(context.now_ms + events.RETENTION_MS, event.expires_ms)
+        context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
+    _answer(context, command, receipt)
+
+
+def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: Publication) -> None:
+    if command.digest and earlier.digest and command.digest != earlier.digest:
+        context.reply(command.request, Outcome.CONFLICT)
+    elif command.token and command.token == earlier.token:
+        _answer(context, command, earlier.receipt)
+    else:
+        receipt = replace(msgspec.json.decode(earlier.receipt, type=events.Receipt), previously_accepted=True)
+        _answer(context, command, msgspec.json.encode(receipt).decode())
+
+
+def _answer(context: ApplyContext, command: c.PublishEvent, receipt: str) -> None:
+    context.reply(command.request, Outcome.DONE, receipt)
+    if command.sink is not None:
+        context.respond(command.sink, receipt.encode(), None)
+
+
+def _call_subscriber(
+    context: ApplyContext, command: c.PublishEvent, position: int, subscriber: c.Subscriber
+) -> tuple[str, str]:
+    """Send a subscriber's call, and return its handler's name and its id.
+
+    The id follows from the event's, so an event that is published again after a restore leads to the same references.
+    """
+    target = subscriber.target
+    key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"event-{command.event_id.hex()}"
+    named = [
+        pb.Header(key=events.EVENT_HEADER, value=command.name),
+        pb.Header(key=events.EVENT_KEY_HEADER, value=command.key),
+        pb.Header(key=events.POSITION_HEADER, value=str(position)),
+    ]
+    value = command.value if subscriber.takes_value else b""
+    headers = command.headers + pb.InputCommandMessage(headers=named).SerializeToString()
+    invoke = c.Invoke(
+        id=invocation_id_of(target, key, bytes(INVOCATION_ID_BYTES)),
+        target=target,
+        input=headers + value_prefix(len(value)) + value,
+        by=c.InvokedBy.INGRESS if command.sink is None else c.InvokedBy.SERVICE,
+        by_id=b"" if command.sink is None else command.sink.caller,
+        idempotency_key=key,
+        completion_retention_ms=subscriber.completion_retention_ms,
+        journal_retention_ms=subscriber.journal_retention_ms,
+        flow=subscriber.flow,
+    )
+    context.send(invoke)
+    return f"{target.service}/{target.handler}", encode_invocation_id(invoke.id)
+
+
+def _make_room(context: ApplyContext, command: c.PublishEvent) -> bool:
+    """Drop the oldest event of a full topic. Return False if that is another publisher's, and this one is limited."""
+    topic = _topic(context, command.id)
+    if topic.kept < events.KEPT_MAX:
+        return True
+    position, oldest = next(_kept(context, command.id, 0))
+    if command.audience.services is not None and command.audience != oldest.audience:
+        return False
+    others = (each for each in topic.evictions if each.audience != oldest.audience and each.expires_ms > context.now_ms)
+    evictions = (*others, Eviction(oldest.audience, position, oldest.expires_ms))
+    context.storage.delete(t.EVENTS_KEPT, command.id, position_key(position))
+    _save(context, command.id, replace(topic, kept=topic.kept - 1, evictions=evictions))
+    return True
+
+
+def _keep(context: ApplyContext, command: c.PublishEvent) -> tuple[int, KeptEvent]:
+    topic = _topic(context, command.id)
+    position = max(topic.position + 1, position_at(context.now_ms))
+    expires_ms = max(topic.expires_ms, t.clamp_time(context.now_ms + max(command.retention_ms, 1)))
+    event = KeptEvent(command.value, command.audience, context.index, expires_ms)
+    context.storage.put(t.EVENTS_KEPT, command.id, position_key(position), event)
+    if not topic.kept:
+        context.set_timer(expires_ms, t.timer(TimerKind.EXPIRE_EVENTS, command.id + _NO_RECEIVER))
+    _save(context, command.id, replace(topic, kept=topic.kept + 1, position=position, expires_ms=expires_ms))
+    return position, event
+
+
+def _offer(context: ApplyContext, topic_id: bytes, position: int, event: KeptEvent) -> int:
+    """Give a new event to the oldest wait of each receiver, and return their number."""
+    served: set[bytes] = set()
+    for _, wait in list(context.storage.scan(t.EVENT_WAITS, topic_id)):
+        if wait.receiver not in served and _matches(wait, position, event):
+            served.add(wait.receiver)
+            _delete_wait(context, wait)
+            _deliver(context, wait, position, event)
+    return len(served)
+
+
+# ------------------------------------------------------------ waiting
+
+
+def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
+    """Complete a wait with a kept event, or store it. A wait that cancels is confirmed at once in either case."""
+    if len(command.id) != TOPIC_ID_BYTES or len(command.receiver) != RECEIVER_BYTES or not is_well_formed(command.sink):
+        return
+    # A message can't arrive before it was sent, so the difference is the least by which this clock is behind.
+    wait = replace(command, since_ms=command.since_ms - max(command.sent_ms - context.now_ms, 0))
+    topic = _topic(context, wait.id)
+    if (missed := _missed(context, topic, wait)) is not None:
+        if not wait.cancels:
+            cursor = _cursor(context, wait)
+            _put_cursor(context, wait, cursor, replace(cursor, position=missed.position), missed.expires_ms)
+        problem = f"has missed events: only the latest {events.KEPT_MAX:,} with one key are kept"
+        _fail(context, wait, events.MISSED, problem)
+    elif (found := _next_event(context, wait)) is not None:
+        _deliver(context, wait, *found)
+    elif wait.until_ms and wait.until_ms <= context.now_ms:
+        _time_out(context, wait)
+    elif topic.waits >= events.WAITS_MAX:
+        _fail(context, wait, events.TOO_MANY, f"was refused: {events.WAITS_MAX:,} others wait, which is the limit")
+    elif context.storage.get(t.EVENT_WAITS, wait.id, _sub(wait)) is None:
+        context.storage.put(t.EVENT_WAITS, wait.id, _sub(wait), wait)
+        _save(context, wait.id, replace(topic, waits=topic.waits + 1))
+        if wait.until_ms:
+            context.set_timer(wait.until_ms, _timeout_timer(wait))
+    if wait.cancels:
+        context.respond(wait.sink, None, None)
+
+
+def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:
+    """Delete a wait. If it has taken an event, which its handler has then not read, the receiver gets that again."""
+    if len(command.id) != TOPIC_ID_BYTES or len(command.receiver) != RECEIVER_BYTES or not is_well_formed(command.sink):
+        return
+    wait = context.storage.get(t.EVENT_WAITS, command.id, _sub(command))
+    if wait is not None and wait.sink == command.sink:
+        _delete_wait(context, wait)
+        return
+    cursor = _cursor(context, command)
+    taken = dict(cursor.taken) if cursor.taker == (command.sink.caller, command.sink.incarnation) else {}
+    if (position := taken.pop(command.sink.completion_id, None)) is None:
+        return
+    returned = tuple(sorted((*cursor.returned, position)))[-events.KEPT_MAX :]
+    _put_cursor(context, command, cursor, replace(cursor, returned=returned, taken=tuple(taken.items())), 0)
+    rows = context.storage.scan(t.EVENT_WAITS, command.id, command.receiver)
+    for _, other in list(takewhile(lambda row: row[1].receiver == command.receiver, rows)):
+        if (found := _next_event(context, other)) is not None:
+            _delete_wait(context, other)
+            _deliver(context, other, *found)
+
+
+def _matches(wait: c.AwaitEvent, position: int, event: KeptEvent) -> bool:
+    is_new = (position >> POSITION_TIME_SHIFT, event.index) >= (wait.since_ms, wait.since_index)
+    return is_new and position > wait.after and event.audience.includes(wait.service, wait.is_private)
+
+
+def _next_event(context: ApplyContext, wait: c.AwaitEvent) -> tuple[int, KeptEvent] | None:
+    """Return the oldest event that the wait may take. An expired one may have outlived the cursor that has read it."""
+    cursor = _cursor(context, wait)
+    for position in cursor.returned:
+        event = context.storage.get(t.EVENTS_KEPT, wait.id, position_key(position))
+        if event is not None and event.expires_ms > context.now_ms and _matches(wait, position, event):
+            return position, event
+    for position, event in _kept(
+        context, wait.id, max(cursor.position + 1, wait.after + 1, position_at(wait.since_ms))
+    ):
+        if event.expires_ms > context.now_ms and _matches(wait, position, event):
+            return position, event
+    return None
+
+
+def _missed(context: ApplyContext, topic: Topic, wait: c.AwaitEvent) -> Eviction | None:
+    """Return the latest evicted event that the wait could have taken. For a cancellation, any other one will do."""
+    if not topic.evictions or (wait.cancels and _next_event(context, wait) is not None):
+        return None
+    first = max(_cursor(context, wait).position + 1, wait.after + 1, position_at(wait.since_ms))
+    for each in reversed(topic.evictions):
+        is_relevant = each.position >= first and each.expires_ms > context.now_ms
+        if is_relevant and each.audience.includes(wait.service, wait.is_private):
+            return each
+    return None
+
+
+def _deliver(context: ApplyContext, wait: c.AwaitEvent, position: int, event: KeptEvent) -> None:
+    if wait.cancels:
+        _cancel(context, wait, c.Failure(409, f"cancelled by the event {wait.shown}"))
+        return
+    cursor, taker = _cursor(context, wait), (wait.sink.caller, wait.sink.incarnation)
+    taken = cursor.taken if cursor.taker == taker else ()
+    advanced = replace(
+        cursor,
+        position=max(cursor.position, position),
+        returned=tuple(each for each in cursor.returned if each != position),
+        taker=taker,
+        taken=(*taken, (wait.sink.completion_id, position))[-events.OWN_WAITS_MAX :],
+    )
+    _put_cursor(context, wait, cursor, advanced, event.expires_ms)
+    context.respond(wait.sink, event.value, None)
+
+
+def _time_out(context: ApplyContext, wait: c.AwaitEvent) -> None:
+    _fail(context, wait, events.TIMED_OUT, "has timed out")
+
+
+def _fail(context: ApplyContext, wait: c.AwaitEvent, code: int, problem: str) -> None:
+    """Fail a wait. If it is one that cancels, its invocation must not go on as if it could be cancelled."""
+    failure = c.Failure(code, f"the wait for the event {wait.shown} {problem}")
+    if wait.cancels:
+        _cancel(context, wait, failure)
+    else:
+        context.respond(wait.sink, None, failure)
+
+
+def _cancel(context: ApplyContext, wait: c.AwaitEvent, cause: c.Failure) -> None:
+    context.send(c.CancelByEvent(wait.sink.caller, wait.sink.incarnation, wait.cancelled_ms, cause))
+
+
+# ------------------------------------------------------------ timers
+
+
+def on_timer(context: ApplyContext, kind: TimerKind, timer_id: bytes, extra: int) -> None:
+    """Carry out one of `TIMERS`."""
+    topic_id = timer_id[:TOPIC_ID_BYTES]
+    if kind is TimerKind.EXPIRE_EVENTS:
+        _expire_events(context, topic_id)
+    elif kind is TimerKind.EXPIRE_EVENT_RECORD:
+        context.storage.delete(t.EVENT_CURSORS, b"", timer_id)
+        context.storage.delete(t.EVENT_PUBLICATIONS, b"", timer_id)
+    else:
+        wait = context.storage.get(t.EVENT_WAITS, topic_id, timer_id[TOPIC_ID_BYTES:] + t.number_key(extra))
+        assert wait is not None, "a wait and its timer are deleted together"
+        _delete_wait(context, wait)
+        _time_out(context, wait)
+
+
+def _expire_events(context: ApplyContext, topic_id: bytes) -> None:
+    """Delete the expired events of a topic, and set its timer for the oldest of the others."""
+    expired: list[int] = []
+    for position, event in _kept(context, topic_id, 0):
+        if event.expires_ms > context.now_ms:
+            context.set_timer(event.expires_ms, t.timer(TimerKind.EXPIRE_EVENTS, topic_id + _NO_RECEIVER))
+            break
+        expired.append(position)
+    for position in expired:
+        context.storage.delete(t.EVENTS_KEPT, topic_id, position_key(position))
+    topic = _topic(context, topic_id)
+    _save(context, topic_id, replace(topic, kept=topic.kept - len(expired)))
+
+
+# ------------------------------------------------------------ rows
+
+
+def _topic(context: ApplyContext, topic_id: bytes) -> Topic:
+    return context.storage.get(t.EVENT_TOPICS, b"", topic_id) or Topic()
+
+
+def _save(context: ApplyContext, topic_id: bytes, topic: Topic) -> None:
+    if topic.waits or topic.kept:
+        context.storage.put(t.EVENT_TOPICS, b"", topic_id, topic)
+    else:
+        context.storage.delete(t.EVENT_TOPICS, b"", topic_id)
+
+
+def _kept(context: ApplyContext, topic_id: bytes, first: int) -> Iterator[tuple[int, KeptEvent]]:
+    for sub, event in context.storage.scan(t.EVENTS_KEPT, topic_id, position_key(min(first, 2**64 - 1))):
+        yield int.from_bytes(sub, "big"), event
+
+
+def _sub(wait: c.AwaitEvent | c.WithdrawWait) -> bytes:
+    return wait.receiver + t.number_key(wait.sink.completion_id)
+
+
+def _timeout_timer(wait: c.AwaitEvent) -> bytes:
+    return t.timer(TimerKind.EVENT_TIMEOUT, wait.id + wait.receiver, wait.sink.completion_id)
+
+
+def _delete_wait(context: ApplyContext, wait: c.AwaitEvent) -> None:
+    context.storage.delete(t.EVENT_WAITS, wait.id, _sub(wait))
+    if wait.until_ms:
+        context.drop_timer(wait.until_ms, _timeout_timer(wait))
+    topic = _topic(context, wait.id)
+    _save(context, wait.id, replace(topic, waits=topic.waits - 1))
+
+
+def _cursor(context: ApplyContext, wait: c.AwaitEvent | c.WithdrawWait) -> Cursor:
+    return context.storage.get(t.EVENT_CURSORS, b"", wait.id + wait.receiver) or Cursor()
+
+
+def _put_cursor(
+    context: ApplyContext, wait: c.AwaitEvent | c.WithdrawWait, before: Cursor, after: Cursor, expires_ms: int
+) -> None:
+    """Store a cursor, and keep it until ``expires_ms`` at least."""
+    cursor_id = wait.id + wait.receiver
+    if expires_ms > before.expires_ms:
+        timer = t.timer(TimerKind.EXPIRE_EVENT_RECORD, cursor_id)
+        context.drop_timer(before.expires_ms, timer)
+        context.set_timer(expires_ms, timer)
+        after = replace(after, expires_ms=expires_ms)
+    context.storage.put(t.EVENT_CURSORS, b"", cursor_id, after)

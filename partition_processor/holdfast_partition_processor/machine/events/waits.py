@@ -1,0 +1,163 @@
+"""The invocation's side of events: its journal commands become messages to the topic's partition; see `topics`.
+
+The journal is the only record of an invocation's waits, as it is of its sleeps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import references
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.event import Audience
+from holdfast_partition_processor.model.frame_body import InvalidFrame
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, partition_of_id, receiver_id, topic_id
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
+from holdfast_proto import events
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES
+from holdfast_proto.framing import MessageType as M
+
+
+def publish(
+    context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.PublishEventCommandMessage
+) -> None:
+    """Append a PublishEvent command to the journal, and send the event to its topic."""
+    resolved = _resolved(frame)
+    update.append_command(context, frame.type, frame.body)
+    topic, number = topic_id(message.event, message.key), message.result_completion_id
+    if message.HasField("idempotency_key"):
+        identity = event_id(topic, None, message.idempotency_key)
+    else:
+        fresh = references.next_fresh_id(context, update, update.row.target, number, message.task)
+        identity = event_id(topic, None, update.id + fresh[PARTITION_KEY_BYTES:])
+    trace = frame.resolved.trace if frame.resolved is not None else b""
+    headers = [each for each in message.headers if not (trace and each.key in (TRACEPARENT, TRACESTATE))]
+    context.send(
+        c.PublishEvent(
+            id=topic,
+            name=message.event,
+            key=message.key,
+            event_id=identity,
+            value=message.value.content,
+            headers=trace + pb.InputCommandMessage(headers=headers).SerializeToString(),
+            subscribers=resolved.subscribers,
+            audience=Audience(),
+            retention_ms=message.retention_ms or events.RETENTION_MS,
+            may_repeat=message.HasField("idempotency_key"),
+            sink=c.ResponseSink(update.id, number, M.PUBLISH_EVENT_COMPLETION, update.row.incarnation),
+        )
+    )
+
+
+def await_event(
+    context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.AwaitEventCommandMessage
+) -> None:
+    """Append an AwaitEvent command to the journal, and send the wait to its topic."""
+    is_private = _resolved(frame).is_private
+    update.append_command(context, frame.type, frame.body)
+    update.row = replace(update.row, awaits_events=True, is_private=is_private)
+    _register(context, update.row, message)
+
+
+def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
+    if frame.resolved is None or frame.resolved.event is None:
+        raise InvalidFrame(f"{M(frame.type).name}: the event was not resolved")
+    return frame.resolved.event
+
+
+def _register(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> None:
+    topic = topic_id(message.event, message.key)
+    since_ms, since_index = min(row.created_ms, row.sent_ms or row.created_ms), 0
+    if message.HasField("since_ms"):
+        since_ms = t.clamp_time(message.since_ms)
+    elif message.cancels and row.cancelled_ms:  # It has outlived a cancellation, which must not be repeated.
+        since_ms = row.cancelled_ms + 1
+    elif not row.sent_ms and partition_of_id(topic, context.partitions) == context.partition:
+        since_index = row.first_incarnation or row.incarnation
+    until_ms = message.until_ms
+    if message.HasField("timeout_ms"):
+        until_ms = max(context.now_ms + message.timeout_ms, 1) if message.timeout_ms else 1
+    context.send(
+        c.AwaitEvent(
+            id=topic,
+            receiver=_receiver(row, message.cancels),
+            sink=_sink(row, message.result_completion_id),
+            shown=f"{message.event}[{message.key!r}]",
+            service=row.target.service,
+            is_private=row.is_private,
+            since_ms=since_ms,
+            since_index=since_index,
+            after=_position_of_trigger(context, row, message),
+            sent_ms=context.now_ms,
+            until_ms=0 if message.cancels else t.clamp_time(until_ms),
+            cancels=message.cancels,
+            cancelled_ms=row.cancelled_ms,
+        )
+    )
+
+
+def _position_of_trigger(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> int:
+    """Return the position of the event that has started the invocation, if it is of the wait's topic, or else 0."""
+    first = context.storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
+    assert first is not None, "an invocation that has not completed has its input"
+    if events.POSITION_HEADER.encode() not in first.raw:
+        return 0
+    try:
+        headers = {each.key: each.value for each in pb.InputCommandMessage.FromString(first.raw[HEADER_BYTES:]).headers}
+    except DecodeError:
+        return 0  # A log may hold any input.
+    is_same = (headers.get(events.EVENT_HEADER), headers.get(events.EVENT_KEY_HEADER)) == (message.event, message.key)
+    position = headers.get(events.POSITION_HEADER, "")
+    return int(position) if is_same and position.isdecimal() and len(position) < 20 else 0
+
+
+def withdraw(context: ApplyContext, update: InvocationUpdate, message: pb.WithdrawEventWaitCommandMessage) -> None:
+    """Carry out the command by which a handler gives up a wait without having read its result."""
+    row, topic = update.row, topic_id(message.event, message.key)
+    context.send(c.WithdrawWait(topic, _receiver(row, cancels=False), _sink(row, message.wait)))
+
+
+def withdraw_all(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Withdraw the open waits of an invocation whose journal ends. Call it only if the row has ``awaits_events``."""
+    for message in _open_waits(context, update):
+        receiver, sink = _receiver(update.row, message.cancels), _sink(update.row, message.result_completion_id)
+        context.send(c.WithdrawWait(topic_id(message.event, message.key), receiver, sink))
+
+
+def register_copied(context: ApplyContext, old: Invocation, new: InvocationUpdate) -> None:
+    """Wait again for the events that a copy of a part of the journal of ``old`` waits for."""
+    new.row = replace(new.row, awaits_events=True, is_private=old.is_private)
+    for message in _open_waits(context, new):
+        _register(context, new.row, message)
+
+
+def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[pb.AwaitEventCommandMessage]:
+    """Yield the waits that their topics may still hold. The result of one that cancels is only a confirmation."""
+    waits: dict[int, pb.AwaitEventCommandMessage] = {}
+    for _, frame in context.storage.scan(t.JOURNAL, update.sub):
+        code = HEADER.unpack_from(frame.raw)[0]
+        if code == M.AWAIT_EVENT:
+            message = pb.AwaitEventCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+            waits[message.result_completion_id] = message
+        elif code == M.WITHDRAW_EVENT_WAIT:
+            waits.pop(pb.WithdrawEventWaitCommandMessage.FromString(frame.raw[HEADER_BYTES:]).wait, None)
+    return (each for number, each in waits.items() if each.cancels or not update.is_completed(context, number))
+
+
+def _receiver(row: Invocation, cancels: bool) -> bytes:
+    """A later run of a workflow key or an idempotency key has the same id, but is another receiver."""
+    if row.target.type is c.HandlerType.EXCLUSIVE and not cancels:
+        return receiver_id(b"object" + t.object_group(row.target.service, row.target.key or ""))
+    return receiver_id((b"cancel" if cancels else b"wait") + row.id + row.created_ms.to_bytes(8, "big"))
+
+
+def _sink(row: Invocation, completion_id: int) -> c.ResponseSink:
+    return c.ResponseSink(row.id, completion_id, M.AWAIT_EVENT_COMPLETION, row.incarnation)

@@ -1,0 +1,90 @@
+"""The rows and ids of events.
+
+A *topic* is an event's name with one key. All its rows are in one partition, and are found by its id, so the cost of an
+event does not depend on other topics. An event's *position* orders it in its topic, and starts with its time.
+
+A *receiver* gets each event of a topic at most once. It is an invocation or, for exclusive handlers, their virtual
+object: a queued call must not take the event that the call before it has caused and received.
+
+::
+
+    topic id, 16 bytes     | partition key | hash |
+    cursor id, 24 bytes    | topic id | receiver, 8 bytes |          also the id in the timer of a wait
+    a wait's sub           | receiver | completion id u32 |
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from holdfast_proto.workers import covers
+
+TOPIC_ID_BYTES, RECEIVER_BYTES = 16, 8
+POSITION_TIME_SHIFT = 16
+"""A position is the time in milliseconds, shifted by this many bits, plus a count of the events in that millisecond."""
+POSITION_TIME_MS_MAX = 2**46
+"""A log may hold any time, but a position must fit into 64 bits."""
+
+
+class Audience(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The handlers that an event may reach, which are those that its publisher could call."""
+
+    includes_private: bool = True
+    services: tuple[str, ...] | None = None  # As in a token; None for all.
+
+    def includes(self, service: str, is_private: bool) -> bool:
+        return (self.includes_private or not is_private) and (self.services is None or covers(self.services, service))
+
+
+class KeptEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An event that later waits can still receive."""
+
+    value: bytes
+    audience: Audience
+    index: int  # Of its log entry. It orders the event and an invocation of the same millisecond and partition.
+    expires_ms: int  # Never before that of an earlier event of the topic.
+
+
+class Eviction(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The latest event for an audience that a full topic has dropped before its time."""
+
+    audience: Audience
+    position: int
+    expires_ms: int
+
+
+class Topic(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A topic's counts. The row exists while it has waits or kept events."""
+
+    waits: int = 0
+    kept: int = 0
+    position: int = 0  # Of the latest event.
+    expires_ms: int = 0  # Of the latest event.
+    evictions: tuple[Eviction, ...] = ()
+
+
+class Cursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How far a receiver has read a topic. The row expires with the last of the events that it refers to."""
+
+    position: int = 0
+    expires_ms: int = 0
+    returned: tuple[int, ...] = ()  # The positions of events that it has given back, in order.
+    taker: tuple[bytes, int] = (b"", 0)  # The id and incarnation of the invocation that `taken` is about.
+    taken: tuple[tuple[int, int], ...] = ()  # For its latest waits, the completion id and the event's position.
+
+
+class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What is remembered about an event, to recognize it when it is published again."""
+
+    receipt: str  # A `Receipt`, as JSON.
+    token: bytes  # As in `PublishEvent`.
+    digest: bytes  # As in `PublishEvent`.
+
+
+def position_at(time_ms: int) -> int:
+    """Return the lowest position of an event at this time."""
+    return min(max(time_ms, 0), POSITION_TIME_MS_MAX) << POSITION_TIME_SHIFT
+
+
+def position_key(position: int) -> bytes:
+    return position.to_bytes(8, "big")

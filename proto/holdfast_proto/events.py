@@ -1,0 +1,79 @@
+"""What SDKs and nodes agree on about events: their names, keys and limits, and the receipt of a publisher."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+SUBSCRIPTIONS = "holdfast.on"
+"""The metadata key of a handler that lists the names of its events, separated by spaces."""
+EVENT_HEADER, EVENT_KEY_HEADER = "x-holdfast-event", "x-holdfast-event-key"
+"""The headers that tell a subscriber the name and the key of its event."""
+POSITION_HEADER = "x-holdfast-event-position"
+"""The header by which a node knows the event that has started a subscriber, and that its waits must therefore skip."""
+CODED_HEADER = "x-holdfast-coded"
+"""The request header that indicates that the caller uses a codec, and can decode an encoded response."""
+
+NAME_CHARACTERS_MAX = 128
+KEY_BYTES_MAX = 1_024
+"""The same as for the key of a virtual object, which an event's key can become."""
+VALUE_BYTES_MAX = 256 * 1024
+"""The value is copied to each receiver by one command. A codec may add `CODEC_BYTES_MAX` to it."""
+CODEC_BYTES_MAX = 128 * 1024
+WAITS_MAX = 1_000
+"""Most waits for one key of an event. One command completes them all, which blocks their partition."""
+OWN_WAITS_MAX = 100
+"""Most open waits of one invocation for one key of an event."""
+KEPT_MAX = 1_000
+"""Most kept events with one name and key."""
+RETENTION_MS = 24 * 3_600_000
+"""How long an event is kept by default, and how long its idempotency key is at least."""
+RETENTION_MS_MAX = 365 * RETENTION_MS
+
+TIMED_OUT, MISSED, TOO_MANY = 408, 410, 429
+"""The codes with which a wait fails."""
+
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._:-]*")
+
+
+class BadEvent(ValueError):
+    """An event's name, key, size or retention is not allowed."""
+
+
+class Receipt(msgspec.Struct, frozen=True, rename="camel"):
+    """Who has received an event. It travels as JSON."""
+
+    handlers: dict[str, str]  # The invocation id of each subscriber, by ``service/handler``.
+    waiters: int
+    previously_accepted: bool = False
+
+
+def check_name(name: str) -> None:
+    if not _NAME.fullmatch(name) or len(name) > NAME_CHARACTERS_MAX:
+        raise BadEvent(
+            f"the name of an event is like 'order.paid': up to {NAME_CHARACTERS_MAX} letters, digits and . _ : - "
+            f"without patterns; got {name[:NAME_CHARACTERS_MAX]!r}"
+        )
+
+
+def check_key(name: str, key: str) -> None:
+    """Refuse a key that the other side could not write, or that differs invisibly from the one that it writes."""
+    if not key:
+        raise BadEvent(f"the key of the event {name} is empty")
+    if not key.isprintable() or key != key.strip():
+        raise BadEvent(f"the key {key[:80]!r} of the event {name} has unprintable characters, or blanks at an end")
+    if (size := len(key.encode())) > KEY_BYTES_MAX:
+        raise BadEvent(f"the key of the event {name} has {size:,} bytes, the limit is {KEY_BYTES_MAX:,}")
+
+
+def check_size(name: str, size: int, *, may_be_encoded: bool = False) -> None:
+    if size > VALUE_BYTES_MAX + may_be_encoded * CODEC_BYTES_MAX:
+        raise BadEvent(
+            f"the event {name} has {size:,} bytes, the limit is {VALUE_BYTES_MAX:,}; publish a reference to the data"
+        )
+
+
+def check_retention(name: str, retention_ms: int) -> None:
+    if not 0 < retention_ms <= RETENTION_MS_MAX:
+        raise BadEvent(f"the retention of the event {name} must be above zero, and at most 365 days")

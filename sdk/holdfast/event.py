@@ -1,0 +1,125 @@
+"""Events: facts that are published once, without naming who needs them.
+
+::
+
+    paid = Event("order.paid", Payment)
+
+    await client.publish(paid["o-17"], Payment(cents=1200))     # or ctx.publish
+
+    @emails.handler(on=paid)                                    # called once for each event
+    async def receipt(ctx: Context, payment: Payment) -> None: ...
+
+    payment = await ctx.wait_for(paid["o-17"], timeout="3d")    # in any handler
+    await ctx.cancel_on(withdrawn["o-17"])
+
+The key says what the event is about. Nodes match events by name and key alone, and never by their value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar, overload
+
+from holdfast.errors import DefinitionError, InvalidValue, TerminalError
+from holdfast.retry_policy import Duration, to_ms
+from holdfast.serde import Serde, as_serde, type_name
+from holdfast_proto import events
+
+T = TypeVar("T")
+
+
+class InvalidEventKey(TerminalError, ValueError):
+    """No event could match this key. Keys come from data, so a retry would not help."""
+
+
+class Event(Generic[T]):
+    """A kind of event: its name, and the type of its value. Index it with a key to publish or await one: ``paid[id]``.
+
+    Apps share an event by its name, so each may declare it with a type of its own.
+    """
+
+    __slots__ = ("name", "retention_ms", "serde")
+
+    @overload
+    def __init__(self: Event[None], name: str, *, retention: Duration = ...) -> None: ...
+    @overload
+    def __init__(self, name: str, type: type[T] | Serde[T], *, retention: Duration = ...) -> None: ...
+    def __init__(self, name: str, type: Any = None, *, retention: Duration = "1d") -> None:
+        """``retention`` is how long an event that this program publishes is kept for waits that begin later.
+
+        Raises DefinitionError."""
+        if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise DefinitionError(f"the name of an event must be a str, as in Event('order.paid', Payment): {name!r}")
+        try:
+            events.check_name(name)
+            self.name = name
+            self.serde: Serde[T] = as_serde(type)
+            self.retention_ms = to_ms(retention, "retention")
+            events.check_retention(name, self.retention_ms)
+        except (TypeError, ValueError) as error:
+            raise DefinitionError(f"event {name[:80]}: {error}") from None
+
+    def __repr__(self) -> str:
+        return f"<event {self.name}>"
+
+    def __getitem__(self, key: str) -> KeyedEvent[T]:
+        """Raises TypeError, or a TerminalError that is also a ValueError."""
+        if not isinstance(key, str):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TypeError(f"the key of the event {self.name} must be a str, not {type(key).__name__}")
+        try:
+            events.check_key(self.name, key)
+        except events.BadEvent as error:
+            raise InvalidEventKey(str(error), code=400) from None
+        return KeyedEvent(self, str.__str__(key))
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedEvent(Generic[T]):
+    """An `Event` with the key of what it is about."""
+
+    event: Event[T]
+    key: str
+
+    def __str__(self) -> str:
+        return f"{self.event.name}[{self.key!r}]"
+
+    def encode(self, value: T) -> bytes:
+        """Raises InvalidValue. The value is read back, since its receivers have nobody to refuse it to."""
+        serde = self.event.serde
+        try:
+            content = bytes(serde.serialize(value))
+            serde.deserialize(content)
+        except (ValueError, TypeError) as error:
+            raise InvalidValue(f"the value of the event {self} is not {type_name(serde)}: {error}") from error
+        try:
+            events.check_size(self.event.name, len(content))
+        except events.BadEvent as error:
+            raise InvalidValue(str(error)) from None
+        return content
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """Who has received an event."""
+
+    handlers: Mapping[str, str]
+    """The id of each subscriber's invocation, by ``service/handler``."""
+    waiters: int
+    """The number of invocations that were waiting for the event, or had asked to be cancelled by it."""
+    previously_accepted: bool = False
+    """Whether the idempotency key was used before. Nothing was published, and the rest describes the first time."""
+
+    @property
+    def received(self) -> bool:
+        """Whether anybody has received the event so far. If not, it is kept for a wait that begins later."""
+        return bool(self.handlers or self.waiters)
+
+
+def require_key(given: object) -> KeyedEvent[Any]:
+    """Raise TypeError unless ``given`` is an event with its key."""
+    if isinstance(given, KeyedEvent):
+        return given  # pyright: ignore[reportUnknownVariableType]
+    if isinstance(given, Event):
+        raise TypeError(f"the event {given.name} needs the key of what it is about, as in event['order-17']")
+    raise TypeError(f"expected an Event with its key, as in Event('order.paid', Payment)['order-17'], got {given!r}")

@@ -26,7 +26,7 @@ from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2_grpc, ingress_pb2_grpc
 from tests.waiting import eventually
 
-READY_SECONDS_MAX = 30.0
+READY_SECONDS_MAX = 120.0  # A start needs two seconds of CPU, which can take a minute on a busy machine.
 _PORTS = re.compile(r"HTTP ingress https?://[^ ]+:(\d+), gRPC [^ ]+:(\d+), admin https?://[^ ]+:(\d+)")
 _SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 

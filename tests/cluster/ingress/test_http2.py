@@ -12,6 +12,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
+from msgspec.structs import force_setattr
 
 from holdfast_cluster.http import http2_connection, server_state
 from holdfast_cluster.http.message import HttpLimits, Request, Responder
@@ -291,11 +292,13 @@ async def test_a_protocol_error_ends_the_connection(client: Client) -> None:
     assert client.goaway_code is not None
 
 
-@quick(idle_seconds_max=0.2)
+@quick(idle_seconds_max=600)
 async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
     client: Client, handler: ScriptedHandler, limits: HttpLimits
 ) -> None:
     number = client.ask("/hold")
+    await handler.wait_for(1)
+    force_setattr(limits, "idle_seconds_max", 0.2)  # Only now, since the connection was idle before its request.
     await asyncio.sleep(limits.idle_seconds_max * 2)
     assert not client.closed
     handler.held[0][1].respond(200, b"")

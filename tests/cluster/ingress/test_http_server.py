@@ -6,7 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from holdfast_cluster.config.loading import describe
 from holdfast_cluster.http import server as http_server
@@ -347,12 +347,14 @@ async def test_a_request_that_arrives_too_slowly_is_refused(
         assert (answer.result().status, expected_text in answer.result().json["message"]) == (408, True)
 
 
-@quick(idle_seconds_max=0.5)
+@quick(idle_seconds_max=600)
 async def test_an_idle_connection_is_closed_and_a_waiting_one_is_not(
     server: HttpServer, handler: ScriptedHandler, limits: HttpLimits
 ) -> None:
     async with connect(server.port) as idle, connect(server.port) as waiting:
         waiting.request("GET", "/hold")
+        await handler.wait_for(1)
+        force_setattr(limits, "idle_seconds_max", 0.5)  # Only now, since the connection was idle before its request.
         assert await idle.closed()
         await asyncio.sleep(2 * limits.idle_seconds_max)
         handler.held[0][1].respond(200, b"", b"at last")

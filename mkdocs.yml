@@ -86,6 +86,7 @@ nav:
       - Operating:
           - operations.md
           - invocations.md
+          - reset.md
           - overload.md
           - web-ui.md
           - security.md

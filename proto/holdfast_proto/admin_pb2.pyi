@@ -1171,6 +1171,8 @@ class Invocation(_message.Message):
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     ON_FAILURE_ID_FIELD_NUMBER: _builtins.int
+    RESETS_FIELD_NUMBER: _builtins.int
+    EARLIER_RUN_OF_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service: _builtins.str
     handler: _builtins.str
@@ -1215,6 +1217,8 @@ class Invocation(_message.Message):
     """The handler that is called if it fails, as "service/handler"."""
     on_failure_id: _builtins.str
     """The id of that call, once it has failed."""
+    earlier_run_of: _builtins.str
+    """If this is the copy of a run that was reset or replaced: the id that it had."""
     @_builtins.property
     def failure(self) -> _protocol_pb2.Failure: ...
     @_builtins.property
@@ -1224,6 +1228,10 @@ class Invocation(_message.Message):
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Search attributes, set by its handler or its caller."""
+
+    @_builtins.property
+    def resets(self) -> _containers.RepeatedCompositeFieldContainer[Global___InvocationReset]:
+        """Oldest first."""
 
     def __init__(
         self,
@@ -1260,16 +1268,49 @@ class Invocation(_message.Message):
         deadline_at_ms: _builtins.int = ...,
         on_failure: _builtins.str = ...,
         on_failure_id: _builtins.str = ...,
+        resets: _abc.Iterable[Global___InvocationReset] | None = ...,
+        earlier_run_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
 
 Global___Invocation: _TypeAlias = Invocation  # noqa: Y015
+
+@_typing.final
+class InvocationReset(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EARLIER_RUN_ID_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    FROM_ENTRY_FIELD_NUMBER: _builtins.int
+    POINT_FIELD_NUMBER: _builtins.int
+    earlier_run_id: _builtins.str
+    at_ms: _builtins.int
+    from_entry: _builtins.int
+    @_builtins.property
+    def point(self) -> _endpoint_pb2.ResetPoint:
+        """What a replay needs; absent after a later checkpoint."""
+
+    def __init__(
+        self,
+        *,
+        earlier_run_id: _builtins.str = ...,
+        at_ms: _builtins.int = ...,
+        from_entry: _builtins.int = ...,
+        point: _endpoint_pb2.ResetPoint | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["point", b"point"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "earlier_run_id", b"earlier_run_id", "from_entry", b"from_entry", "point", b"point"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InvocationReset: _TypeAlias = InvocationReset  # noqa: Y015
 
 @_typing.final
 class ListInvocationsRequest(_message.Message):
@@ -1844,8 +1885,11 @@ class SteerInvocationsRequest(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     KEEP_THROUGH_FIELD_NUMBER: _builtins.int
     WAVE_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     method: _builtins.str
-    """Cancel, Kill, Pause, Resume, Restart, Purge or PurgeJournalOf, plus "Invocation"."""
+    """Cancel, Kill, Pause, Resume, Restart, Reset, Purge or PurgeJournalOf, plus "Invocation"."""
     deployment: _builtins.str
     """As in the request of that method, if it has this field."""
     keep_through: _builtins.int
@@ -1855,6 +1899,10 @@ class SteerInvocationsRequest(_message.Message):
     this request. To do it across several requests, send all ids with wave 1 and wait for all responses; then send the
     ids that were answered with a later_wave, with the smallest of those waves, and repeat until none is left.
     """
+    from_step: _builtins.str
+    """This and the following are as in ResetInvocationRequest."""
+    force: _builtins.bool
+    idempotency_key: _builtins.str
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
@@ -1867,10 +1915,13 @@ class SteerInvocationsRequest(_message.Message):
         deployment: _builtins.str = ...,
         keep_through: _builtins.int = ...,
         wave: _builtins.int = ...,
+        from_step: _builtins.str = ...,
+        force: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "ids", b"ids", "keep_through", b"keep_through", "method", b"method", "wave", b"wave"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "force", b"force", "from_step", b"from_step", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "method", b"method", "wave", b"wave"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2040,6 +2091,8 @@ class CreateJobRequest(_message.Message):
     KEEP_THROUGH_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     action: Global___Job.Action.ValueType
     created_before_ms: _builtins.int
     """From the preview, so that the filter selects no invocation that is newer than that."""
@@ -2051,6 +2104,10 @@ class CreateJobRequest(_message.Message):
     """The most invocations per time, such as "50/s" or "600/m"."""
     idempotency_key: _builtins.str
     """Repeating a request with the same key and token returns the first job."""
+    from_step: _builtins.str
+    """As in ResetInvocationRequest."""
+    force: _builtins.bool
+    """As in ResetInvocationRequest."""
     @_builtins.property
     def filter(self) -> Global___JobFilter:
         """With search or where, at most 100,000 invocations may match."""
@@ -2070,10 +2127,12 @@ class CreateJobRequest(_message.Message):
         keep_through: _builtins.int = ...,
         rate: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
+        from_step: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_before_ms", b"created_before_ms", "deployment", b"deployment", "filter", b"filter", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "rate", b"rate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_before_ms", b"created_before_ms", "deployment", b"deployment", "filter", b"filter", "force", b"force", "from_step", b"from_step", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "rate", b"rate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2153,6 +2212,7 @@ class Job(_message.Message):
         RESTART: Job._Action.ValueType  # 5
         PURGE: Job._Action.ValueType  # 6
         PURGE_JOURNAL: Job._Action.ValueType  # 7
+        RESET: Job._Action.ValueType  # 8
 
     class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
     ACTION_UNSPECIFIED: Job.Action.ValueType  # 0
@@ -2163,6 +2223,7 @@ class Job(_message.Message):
     RESTART: Job.Action.ValueType  # 5
     PURGE: Job.Action.ValueType  # 6
     PURGE_JOURNAL: Job.Action.ValueType  # 7
+    RESET: Job.Action.ValueType  # 8
 
     class _State:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -2198,6 +2259,8 @@ class Job(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     KEEP_THROUGH_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
@@ -2215,6 +2278,8 @@ class Job(_message.Message):
     action: Global___Job.Action.ValueType
     deployment: _builtins.str
     keep_through: _builtins.int
+    from_step: _builtins.str
+    force: _builtins.bool
     rate: _builtins.str
     state: Global___Job.State.ValueType
     problem: _builtins.str
@@ -2249,6 +2314,8 @@ class Job(_message.Message):
         filter: Global___JobFilter | None = ...,
         deployment: _builtins.str = ...,
         keep_through: _builtins.int = ...,
+        from_step: _builtins.str = ...,
+        force: _builtins.bool = ...,
         rate: _builtins.str = ...,
         state: Global___Job.State.ValueType = ...,
         problem: _builtins.str = ...,
@@ -2265,7 +2332,7 @@ class Job(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2664,19 +2731,119 @@ class RestartInvocationResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["invocation_id", b"invocation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["invocation_id", b"invocation_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestartInvocationResponse: _TypeAlias = RestartInvocationResponse  # noqa: Y015
+
+@_typing.final
+class ResetInvocationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    from_step: _builtins.str
+    """The first step to run again: its name, or the number of its entry in the journal. By default, what has failed."""
+    deployment: _builtins.str
+    """"latest" (the default), "keep" or an id."""
+    idempotency_key: _builtins.str
+    """A request with the key of an earlier reset of this invocation changes nothing."""
+    dry_run: _builtins.bool
+    """Only describe the reset, or refuse it."""
+    force: _builtins.bool
+    """Reset although Holdfast can't tell that it is safe. The doubts are then returned as warnings."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        from_step: _builtins.str = ...,
+        deployment: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "dry_run", b"dry_run", "force", b"force", "from_step", b"from_step", "id", b"id", "idempotency_key", b"idempotency_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetInvocationRequest: _TypeAlias = ResetInvocationRequest  # noqa: Y015
+
+@_typing.final
+class ResetInvocationResponse(_message.Message):
+    """For a repeated request, only the first three fields are set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INVOCATION_ID_FIELD_NUMBER: _builtins.int
+    EARLIER_RUN_ID_FIELD_NUMBER: _builtins.int
+    FROM_ENTRY_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    REPEATED_STEPS_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    NEW_REFERENCES_FIELD_NUMBER: _builtins.int
+    invocation_id: _builtins.str
+    """The id of the request."""
+    earlier_run_id: _builtins.str
+    """The completed invocation that shows the run before the reset."""
+    from_entry: _builtins.int
+    """The first entry of the journal that is not kept."""
+    from_step: _builtins.str
+    """The name of the first step that runs again, if there is one."""
+    deployment_id: _builtins.str
+    new_references: _builtins.bool
+    """Work was undone, so ctx.uuid() and ctx.random give new values from here on."""
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The steps and calls whose results are kept; at most the last 100."""
+
+    @_builtins.property
+    def repeated_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those whose results are dropped, or that had none; at most the first 100."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        invocation_id: _builtins.str = ...,
+        earlier_run_id: _builtins.str = ...,
+        from_entry: _builtins.int = ...,
+        from_step: _builtins.str = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        repeated_steps: _abc.Iterable[_builtins.str] | None = ...,
+        deployment_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        new_references: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment_id", b"deployment_id", "earlier_run_id", b"earlier_run_id", "from_entry", b"from_entry", "from_step", b"from_step", "invocation_id", b"invocation_id", "kept", b"kept", "new_references", b"new_references", "repeated_steps", b"repeated_steps", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetInvocationResponse: _TypeAlias = ResetInvocationResponse  # noqa: Y015
 
 @_typing.final
 class StateEntry(_message.Message):

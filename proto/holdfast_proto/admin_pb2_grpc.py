@@ -144,6 +144,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.RestartInvocationRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.RestartInvocationResponse.FromString,
                 _registered_method=True)
+        self.ResetInvocation = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ResetInvocation',
+                request_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
+                _registered_method=True)
         self.SteerInvocations = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/SteerInvocations',
                 request_serializer=holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.SerializeToString,
@@ -489,6 +494,13 @@ class AdminServicer(object):
 
     def RestartInvocation(self, request, context):
         """Runs a completed invocation again, as a new one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResetInvocation(self, request, context):
+        """Runs a completed or paused invocation again under its own id, from one of its steps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -879,6 +891,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RestartInvocation,
                     request_deserializer=holdfast__proto_dot_admin__pb2.RestartInvocationRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.RestartInvocationResponse.SerializeToString,
+            ),
+            'ResetInvocation': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResetInvocation,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.SerializeToString,
             ),
             'SteerInvocations': grpc.unary_unary_rpc_method_handler(
                     servicer.SteerInvocations,
@@ -1675,6 +1692,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/RestartInvocation',
             holdfast__proto_dot_admin__pb2.RestartInvocationRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.RestartInvocationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResetInvocation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ResetInvocation',
+            holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
             options,
             channel_credentials,
             insecure,

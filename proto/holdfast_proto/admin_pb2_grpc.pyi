@@ -71,6 +71,8 @@ class AdminStub:
     """Starts the next attempt of an invocation that is paused, backing off or suspended."""
     RestartInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestartInvocationRequest, _admin_pb2.RestartInvocationResponse]
     """Runs a completed invocation again, as a new one."""
+    ResetInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]
+    """Runs a completed or paused invocation again under its own id, from one of its steps."""
     SteerInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     PreviewJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]
@@ -187,6 +189,8 @@ class AdminAsyncStub(AdminStub):
     """Starts the next attempt of an invocation that is paused, backing off or suspended."""
     RestartInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestartInvocationRequest, _admin_pb2.RestartInvocationResponse]  # type: ignore[assignment]
     """Runs a completed invocation again, as a new one."""
+    ResetInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]  # type: ignore[assignment]
+    """Runs a completed or paused invocation again under its own id, from one of its steps."""
     SteerInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]  # type: ignore[assignment]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     PreviewJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]  # type: ignore[assignment]
@@ -432,6 +436,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestartInvocationResponse, _abc.Awaitable[_admin_pb2.RestartInvocationResponse]]:
         """Runs a completed invocation again, as a new one."""
+
+    @_abc_1.abstractmethod
+    def ResetInvocation(
+        self,
+        request: _admin_pb2.ResetInvocationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ResetInvocationResponse, _abc.Awaitable[_admin_pb2.ResetInvocationResponse]]:
+        """Runs a completed or paused invocation again under its own id, from one of its steps."""
 
     @_abc_1.abstractmethod
     def SteerInvocations(

@@ -11,6 +11,8 @@ DEADLINE, ON_FAILURE, EXPIRES = "holdfast.deadline", "holdfast.on_failure", "hol
 DEADLINE_HEADER, EXPIRES_HEADER = "x-holdfast-deadline", "x-holdfast-expires"
 FAILURE_HEADER = "x-holdfast-failure"
 """The header of a failure handler's input that holds a `FailureReport`, as JSON."""
+RERUN_HEADER = "x-holdfast-rerun-failed"
+"""With the value ``true``, a call of a workflow starts a new run if its key's run has failed."""
 DEADLINE_CODE = 408
 DEADLINE_KEY = "deadline"
 """The metadata key that tells the failure of a passed deadline from others with its code. It holds the duration."""

@@ -702,6 +702,7 @@ class Open(_message.Message):
     FOREIGN_INPUT_FIELD_NUMBER: _builtins.int
     NEWER_FIELDS_FIELD_NUMBER: _builtins.int
     OTHER_INPUTS_FIELD_NUMBER: _builtins.int
+    RESETS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -793,6 +794,10 @@ class Open(_message.Message):
         no input. If the input has the shape of one of them, treat it like a foreign_input.
         """
 
+    @_builtins.property
+    def resets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResetPoint]:
+        """the resets since the last checkpoint, oldest first"""
+
     def __init__(
         self,
         *,
@@ -829,14 +834,45 @@ class Open(_message.Message):
         foreign_input: _builtins.bool = ...,
         newer_fields: _abc.Iterable[Global___NewerField] | None = ...,
         other_inputs: _abc.Iterable[_builtins.str] | None = ...,
+        resets: _abc.Iterable[Global___ResetPoint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Open: _TypeAlias = Open  # noqa: Y015
+
+@_typing.final
+class ResetPoint(_message.Message):
+    """Where an operator has cut the journal. The latest point that the handler has passed applies to it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    AWAKEABLES_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
+    commands: _builtins.int
+    """it is passed when this many commands have been issued"""
+    awakeables: _builtins.int
+    """new awakeables are numbered from here, as in Open.awakeables"""
+    renews: _builtins.bool
+    """random values must differ from those of earlier runs"""
+    def __init__(
+        self,
+        *,
+        commands: _builtins.int = ...,
+        awakeables: _builtins.int = ...,
+        renews: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "commands", b"commands", "renews", b"renews"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetPoint: _TypeAlias = ResetPoint  # noqa: Y015
 
 @_typing.final
 class NewerField(_message.Message):

@@ -1821,6 +1821,8 @@ class IssuedAt(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     READ_SIGNALS_FIELD_NUMBER: _builtins.int
     DRAWS_FIELD_NUMBER: _builtins.int
+    AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -1833,6 +1835,12 @@ class IssuedAt(_message.Message):
     """in an Output: how many of the journal's named signals the handler has read"""
     draws: _builtins.bytes
     """of a Run, once the handler has drawn random values: how many, and which of them the step got"""
+    at_most_once: _builtins.bool
+    """of a Run with that option"""
+    @_builtins.property
+    def undo(self) -> Global___Undo:
+        """of a Run or a Call that a saga issues to undo its block"""
+
     def __init__(
         self,
         *,
@@ -1842,16 +1850,56 @@ class IssuedAt(_message.Message):
         step: _builtins.bytes = ...,
         read_signals: _builtins.int | None = ...,
         draws: _builtins.bytes = ...,
+        at_most_once: _builtins.bool = ...,
+        undo: Global___Undo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "read_signals", b"read_signals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__read_signals: _TypeAlias = _typing.Literal["read_signals"]  # noqa: Y015
     _WhichOneofArgType__read_signals: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__read_signals) -> _WhichOneofReturnType__read_signals | None: ...
 
 Global___IssuedAt: _TypeAlias = IssuedAt  # noqa: Y015
+
+@_typing.final
+class Undo(_message.Message):
+    """What a reset must know about an undo. A position is the number of commands that the handler had issued by then."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOCK_AFTER_FIELD_NUMBER: _builtins.int
+    BEGAN_AFTER_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    DRAWN_AFTER_FIELD_NUMBER: _builtins.int
+    block_after: _builtins.int
+    """the position at which the saga's block began"""
+    began_after: _builtins.int
+    """the position at which the saga began to undo it"""
+    left: _builtins.int
+    """the undos that follow this one"""
+    drawn_after: _builtins.int
+    """The position at which the first ctx.uuid() among its arguments was drawn. It is absent if there is none, and for a
+    saga beside other tasks, whose references must not change.
+    """
+    def __init__(
+        self,
+        *,
+        block_after: _builtins.int = ...,
+        began_after: _builtins.int = ...,
+        left: _builtins.int = ...,
+        drawn_after: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "drawn_after", b"drawn_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__drawn_after: _TypeAlias = _typing.Literal["drawn_after"]  # noqa: Y015
+    _WhichOneofArgType__drawn_after: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__drawn_after) -> _WhichOneofReturnType__drawn_after | None: ...
+
+Global___Undo: _TypeAlias = Undo  # noqa: Y015
 
 @_typing.final
 class Notification(_message.Message):

@@ -46,6 +46,7 @@ from holdfast.context import Context, Future
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
 from holdfast_proto.asyncio_internals import anyio_shield
+from holdfast_proto.protocol_pb2 import IssuedAt, Undo
 
 if TYPE_CHECKING:
     from holdfast._handler.context import HandlerContext
@@ -60,7 +61,8 @@ class Saga:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._registered: list[tuple[str, Callable[[], Future[Any]]]] = []
+        self._registered: list[tuple[str, partial[Future[Any]]]] = []
+        self._position = 0  # The number of commands that precede the block.
         self._failures: list[str] = []
         self._started_steps: list[int] = []
         self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
@@ -91,7 +93,8 @@ class Saga:
         self._block = SagaBlock(SAGA_BLOCK.get(), has_undos=bool(self._registered))
         SAGA_BLOCK.set(self._block)
         if self._handler is not None:
-            _, runner, open_calls = self._handler.saga_parts()
+            journal, runner, open_calls = self._handler.saga_parts()
+            self._position = journal.command_index
             self._block.task = runner.task_serial
             if open_calls.sagas is None:
                 open_calls.sagas = []
@@ -232,10 +235,11 @@ class Saga:
                 future.cancel()
 
     def _compensate(self) -> Iterator[Future[Any]]:
+        began = 0 if self._handler is None else self._handler.saga_parts()[0].position
         while self._registered:
             name, start = self._registered[-1]
             try:
-                future = start()
+                future = start() if self._handler is None else self._start_marked(start, began)
                 if self._handler is None and inspect.iscoroutine(future):
                     future = cast("Future[Any]", asyncio.ensure_future(future))
                 if self._handler is not None or asyncio.isfuture(future):
@@ -246,6 +250,19 @@ class Saga:
             except TerminalError as problem:
                 self._failures.append(f"{name}: {problem.message}")
             self._registered.pop()
+
+    def _start_marked(self, start: partial[Future[Any]], began: int) -> Future[Any]:
+        """Start an undo, and record in its command what it undoes, so that a reset does not keep that."""
+        journal, (action, *args) = self._context.saga_parts()[0], start.args
+        mark = Undo(block_after=self._position, began_after=began, left=len(self._registered) - 1)
+        drawn = self._context.position_of_draw(action, tuple(args), start.keywords)
+        if drawn is not None and not self._block.task:
+            mark.drawn_after = drawn
+        journal.undo_field = IssuedAt(undo=mark).SerializeToString()
+        try:
+            return start()
+        finally:
+            journal.undo_field = b""
 
     # ---------------------------------------------------------------- in an ``async def`` handler
 

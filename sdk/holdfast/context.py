@@ -257,6 +257,8 @@ class CalledWith(TypedDict, total=False):
     deadline: When
     """Cancel the called handler if it has not ended after this long, or by this datetime. The call raises TerminalError
     (408) once that handler has undone its work."""
+    rerun_failed: bool
+    """For a workflow: if the key's run has failed, start a new one."""
 
 
 class SentWith(CalledWith, total=False):
@@ -507,6 +509,7 @@ class Context(ABC):
         headers: Mapping[str, str] | None = None,
         cancel_abandoned: bool | None = None,
         deadline: When | None = None,
+        rerun_failed: bool = False,
     ) -> CallOptions:
         """Return an object whose ``call`` and ``send`` apply the given options::
 

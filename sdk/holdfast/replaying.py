@@ -155,6 +155,7 @@ async def _replay(
         attempt=invocation.attempt,
         invocation_id=invocation.id,
         awakeables=invocation.awakeables,
+        resets=[each.point for each in invocation.resets if each.HasField("point")],
     )
     run = Replay(definition, opening, AttemptEnvironment(loop, StepExecutor(loop, threads), threads, codec=codec))
     logger = logging.getLogger("holdfast")

@@ -50,6 +50,7 @@ from holdfast_cluster.admin.deployments.workers import (
 )
 from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
+from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     restart,
@@ -280,7 +281,22 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
+        if (as_reset := restart_as_reset(row, request.keep_through, request.deployment)) is not None:
+            done = await reset(partition, self._node.catalog, row, as_reset)
+            return pb.RestartInvocationResponse(invocation_id=done.invocation_id, warnings=done.warnings)
         return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.onto_deployment,
+        leader_of=_partition_of_invocation,
+        idempotent=False,
+        rest="POST /invocations/{invocation=id}/reset",
+    )
+    async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
+        """Run a completed or paused invocation again under its own id, from one of its steps."""
+        invocation_id, partition = self._locate(request.id)
+        return await reset(partition, self._node.catalog, _row(partition.storage, invocation_id, request.id), request)
 
     @operation(OPERATE, restriction=restrictions.steer_invocations, audit=Audit.PER_ITEM)
     async def SteerInvocations(

@@ -69,6 +69,7 @@ from holdfast_partition_processor.model.command import (
     PublishEvent,
     ResolvedCall,
     ServiceType,
+    Target,
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
@@ -80,7 +81,7 @@ from holdfast_partition_processor.model.ids import (
     topic_id,
     workflow_id,
 )
-from holdfast_partition_processor.model.release import ENDINGS_FORMAT, EVENTS_FORMAT, UpgradeIncomplete
+from holdfast_partition_processor.model.release import ENDINGS_FORMAT, EVENTS_FORMAT, RESET_FORMAT, UpgradeIncomplete
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
@@ -620,7 +621,18 @@ class Ingress:
             journal_retention_ms=journal_ms,
             flow=flow,
             attributes=call_attributes(headers) if has_options and ATTRIBUTES_HEADER in headers else (),
+            reruns_failed=has_options and self._reruns_failed(call.target, headers),
         )
+
+    def _reruns_failed(self, target: Target, headers: bytes) -> bool:
+        """Return whether the call asks for a new run of a failed workflow. Raises IngressError."""
+        try:
+            is_asked = Catalog.reruns_failed(target, headers_of(headers)())
+        except CatalogError as error:
+            raise ingress_error.from_catalog(error) from None
+        if is_asked and (behind := self._behind(RESET_FORMAT)):
+            raise IngressError(503, f"rerun_failed: {UpgradeIncomplete(behind)}")
+        return is_asked
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""

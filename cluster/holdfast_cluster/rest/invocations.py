@@ -193,10 +193,11 @@ async def delete_invocation(
     Admin.SteerInvocations,
     Admin.ResumeInvocation,
     Admin.RestartInvocation,
+    Admin.ResetInvocation,
     *_OPERATIONS.values(),
 )
 async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Reply[BatchResults]:
-    """Apply a verb to up to 1,000 invocations: cancel, kill, pause, resume, restart-as-new, purge or purge-journal."""
+    """Apply cancel, kill, pause, resume, reset, restart-as-new, purge or purge-journal to up to 1,000 invocations."""
     ids = body.invocation_ids
     if len(ids) > BATCH_MAX:
         raise InvalidRequest(f"invocation_ids has {len(ids):,} entries, the limit is {BATCH_MAX:,}")
@@ -229,6 +230,9 @@ async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, d
     try:
         if verb == "resume":
             await _resume(request, invocation_id, deployment)
+        elif verb == "reset":
+            reset = pb.ResetInvocationRequest(id=invocation_id, deployment=deployment or "")
+            await request.execute(Admin.ResetInvocation, reset)
         elif verb == "restart-as-new":
             message = pb.RestartInvocationRequest(id=invocation_id, deployment=deployment or "")
             response = await request.execute(Admin.RestartInvocation, message)

@@ -22,6 +22,7 @@ from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.list_items import ListHost, ListItems
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WITHOUT_METADATA, choose_version
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
+from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.model.command import Deployment, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import FRAME_FORMATS
@@ -262,6 +263,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
     if row.awakeables:
         opening.awakeables = row.awakeables
+    if row.resets:
+        opening.resets.extend(reset_points(row))
     if state.absent:
         opening.absent_state.extend(state.absent)
     for name, expires_at_ms in state.expiring:

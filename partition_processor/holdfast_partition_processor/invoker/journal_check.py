@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.list_items import ListItems
 from holdfast_partition_processor.invoker.state_reads import StateReads
+from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import endpoint_pb2 as ep
@@ -51,6 +52,7 @@ def request_frames(
         created_at_ms=row.created_ms,
         node_time_ms=host.now_ms(),
         awakeables=row.awakeables,
+        resets=reset_points(row),
         newer_fields=newer_fields,
     )
     journal = host.read_journal(row.id, row.journal_length)

@@ -88,7 +88,7 @@ class StalledInvocations:
 
     def changed(self, row: Invocation) -> None:
         """Update the tracking from an invocation's new row."""
-        if not row.has_started and row.status is not Status.COMPLETED:
+        if (not row.has_started or row.status is Status.SCHEDULED) and row.status is not Status.COMPLETED:
             self.recent.created(row)
             return
         name = row.target.service, row.target.handler

@@ -14,8 +14,9 @@ from holdfast_partition_processor.machine.invocation.operations import (
     apply_purge,
     apply_resume,
 )
-from holdfast_partition_processor.machine.invocation.restart import apply_restart
 from holdfast_partition_processor.machine.invocation.signals import apply_cancel
+from holdfast_partition_processor.machine.reset.reset import apply_reset
+from holdfast_partition_processor.machine.reset.restart import apply_restart
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
@@ -38,7 +39,9 @@ DELETED_ITEMS_MAX = 250
 """Items that one command deletes, so that it does not delay calls."""
 
 DONE_OUTCOMES = frozenset({Outcome.DONE, Outcome.APPENDED})
-SKIPPED_OUTCOMES = frozenset({Outcome.NOT_FOUND, Outcome.ALREADY_COMPLETED, Outcome.RUNNING})
+SKIPPED_OUTCOMES = frozenset(
+    {Outcome.NOT_FOUND, Outcome.ALREADY_COMPLETED, Outcome.RUNNING, Outcome.UNDER_WAY, Outcome.SUPERSEDED}
+)
 """The outcomes which mean that the invocation does not need the action any more. All others are failures."""
 
 _ACTIONS: dict[type, Callable[[ApplyContext, Any], None]] = {
@@ -48,6 +51,7 @@ _ACTIONS: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.PauseInvocation: apply_pause,
     c.ResumeInvocation: apply_resume,
     c.RestartInvocation: apply_restart,
+    c.ResetInvocation: apply_reset,
 }
 _INTERNAL_REQUEST = -1
 """The correlation number of an item's action. No waiter has it, because the reply goes into the item."""

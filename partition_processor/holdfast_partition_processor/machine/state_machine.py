@@ -42,7 +42,6 @@ from holdfast_partition_processor.machine.invocation.operations import (
     apply_purge,
     apply_resume,
 )
-from holdfast_partition_processor.machine.invocation.restart import apply_restart
 from holdfast_partition_processor.machine.invocation.signals import apply_cancel, apply_cancel_by_event, apply_notify
 from holdfast_partition_processor.machine.invocation.timers import apply_timer_fired
 from holdfast_partition_processor.machine.jobs import (
@@ -68,6 +67,8 @@ from holdfast_partition_processor.machine.limits.queued_calls import apply_find_
 from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
+from holdfast_partition_processor.machine.reset.reset import apply_reset, apply_reset_callee
+from holdfast_partition_processor.machine.reset.restart import apply_restart
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
     apply_pause_schedule,
@@ -155,6 +156,8 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.ResumeInvocation: apply_resume,
     c.MoveInvocation: apply_move,
     c.RestartInvocation: apply_restart,
+    c.ResetInvocation: apply_reset,
+    c.ResetCallee: apply_reset_callee,
     c.PutSchedule: apply_put_schedule,
     c.DropSchedule: apply_drop_schedule,
     c.ScheduleFired: apply_schedule_fired,

@@ -200,6 +200,10 @@ class Outcome(Enum):
     GONE = "gone"
     CONFLICT = "conflict"
     INVALID = "invalid"
+    UNDER_WAY = "under way"
+    """It is neither completed nor paused."""
+    SUPERSEDED = "superseded"
+    """It is an earlier run of the invocation whose id is the reply's detail."""
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):

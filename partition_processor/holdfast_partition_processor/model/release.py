@@ -51,6 +51,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold,
         c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent,
         c.SetVersionUse, c.MoveInvocation,
+        c.ResetInvocation, c.ResetCallee,
     ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
@@ -104,6 +105,8 @@ HOLDS_FORMAT = 4
 """Introduced holds, and `Flow.held`."""
 REFUSED_CALLS_FORMAT = 4
 """Introduced `ResolvedCall.refusal`."""
+RESET_FORMAT = 4
+"""Introduced resets, and new runs of failed workflows."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -114,6 +117,8 @@ def required_format(command: c.Command) -> int:
             return EVENTS_FORMAT
         case c.Invoke(deployment=pin) if pin:
             return KEPT_CALLS_FORMAT
+        case c.Invoke(reruns_failed=True) | c.Invoke(follows_reset=True) | c.RunJobItem(action=c.ResetInvocation()):
+            return RESET_FORMAT
         case c.Invoke(is_repeated=True):
             return STABLE_REFERENCES_FORMAT
         case c.Invoke(flow=flow, attributes=attributes):
@@ -212,6 +217,8 @@ def _frame_format(frame: c.StoredFrame) -> int:
     call = frame.resolved
     if call is not None and call.refusal is not None:
         return REFUSED_CALLS_FORMAT
+    if call is not None and call.reruns_failed:
+        return RESET_FORMAT
     if call is not None and call.deployment:
         return KEPT_CALLS_FORMAT
     if call is not None and call.flow is not None:

@@ -468,7 +468,7 @@ class Attempt:
         if opening.newer_fields:
             invocation.newer_fields = [field for field in opening.newer_fields if not field.until_ms]
         if opening.awakeables:
-            journal.skip_awakeables(opening.awakeables)
+            journal.number_awakeables_from(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)
         calls = OpenCalls(journal, invocation)
         runner: AsyncRunner | ThreadRunner

@@ -33,6 +33,7 @@ from holdfast.handler import Handler, HandlerDefinition, HandlerType
 from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import RERUN_HEADER
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
@@ -88,7 +89,7 @@ class Calls(msgspec.Struct, eq=False):
     ) -> Any:
         journal = self._journal
         journal.check()
-        definition = self._target(handler, idempotency_key)
+        definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs)
         id_number, number = journal.completion_id(), journal.completion_id()
@@ -158,13 +159,17 @@ class Calls(msgspec.Struct, eq=False):
             headers = {**trace.headers, **(headers or {})}
         return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else None
 
-    def _target(self, handler: Handler[..., Any], idempotency_key: str | None) -> HandlerDefinition:
+    def _target(
+        self, handler: Handler[..., Any], idempotency_key: str | None, headers: Mapping[str, str] | None
+    ) -> HandlerDefinition:
         """Validate a call's target. Raises TypeError if it is not a handler, and TerminalError for an invalid key."""
         definition = checked_handler(handler)
         if idempotency_key is not None and definition.type is HandlerType.WORKFLOW_RUN:
             raise TerminalError(
                 f"{definition.path} runs once per workflow key, a call to it takes no idempotency key", code=400
             )
+        if headers and RERUN_HEADER in headers and definition.type is not HandlerType.WORKFLOW_RUN:
+            raise TerminalError(f"rerun_failed is for a workflow's main handler, not for {definition.path}", code=400)
         if handler.key is not None:
             if not handler.key:
                 raise TerminalError(f"the key of {definition.path} must not be empty", code=400)
@@ -193,7 +198,7 @@ class Calls(msgspec.Struct, eq=False):
     ) -> Sent:
         journal = self._journal
         journal.check()
-        definition = self._target(handler, idempotency_key)
+        definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs)
         number = journal.completion_id()
         message = pb.OneWayCallCommandMessage(

@@ -22,5 +22,7 @@ HOLD_FEATURES = 5
 """From this level on, a node knows the commands that acquire and release a permit."""
 EVENT_FEATURES = 5
 """From this level on, a node knows the commands for events."""
+RERUN_FEATURES = 5
+"""From this level on, a node starts a new run of a failed workflow for a call that asks for it."""
 
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"

@@ -225,7 +225,7 @@ class TracedJournal(Journal):
         """Raise JournalMismatch if the step was issued with other random values than it is now."""
         before = protocol_pb2.IssuedAt.FromString(recorded).draws
         if not before:
-            self.has_unrecorded_draws |= bool(draws) and self.rules < TASK_RULES
+            self.has_unrecorded_draws |= bool(protocol_pb2.IssuedAt.FromString(draws).draws) and self.rules < TASK_RULES
         elif before != protocol_pb2.IssuedAt.FromString(draws).draws:
             position = self.command_index - 1
             text = explain_other_draws(self.invocation_id, position, line.command, line.where)

@@ -39,13 +39,16 @@ class TaskGenerators:
         seed = self._seed_of(task)
         return Random(seed) if seed else None
 
-    def awakeable_index(self, task: DurableTask[Any]) -> int | None:
-        """Return an unused index for the task's next awakeable, or None if it shares the main task's counter."""
+    def awakeable_index(self, task: DurableTask[Any], reset: int) -> int | None:
+        """Return an unused index for the task's next awakeable, or None if it shares the main task's counter.
+
+        ``reset`` is the number of the reset that applies; see `resets`."""
         if self._journal.rules < TASK_RULES:  # Its ids may be known although no later command is recorded.
             return None
         while seed := self._seed_of(task):
             task.awakeable_draws += 1
-            digest = blake2b(f"{seed} {task.awakeable_draws}".encode(), digest_size=8).digest()
+            draw = f"{seed} {task.awakeable_draws}" + (f" reset {reset}" if reset else "")
+            digest = blake2b(draw.encode(), digest_size=8).digest()
             index = AWAKEABLE_INDEXES[int.from_bytes(digest, "big") % len(AWAKEABLE_INDEXES)]
             if index not in self._awakeables:
                 self._awakeables.add(index)

@@ -44,7 +44,7 @@ def describe(target: ResultTarget) -> str:
             return f"{target.service_name}/{target.handler_name} with idempotency key {target.idempotency_key!r}"
 
 
-SEND_OPTION_NAMES = frozenset(("cancel_abandoned", "deadline", "delay", "headers", "idempotency_key"))
+SEND_OPTION_NAMES = frozenset(("cancel_abandoned", "deadline", "delay", "headers", "idempotency_key", "rerun_failed"))
 
 
 def split_options(handler: Any, kwargs: dict[str, Any], names: frozenset[str]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from holdfast._client.ingress import admin_code, ingress_error
 from holdfast_cluster.admin.deployments.view import deployment_message, service_message
-from holdfast_cluster.admin.invocations import steering
+from holdfast_cluster.admin.invocations import resetting, steering
 from holdfast_cluster.admin.invocations.listing import list_invocations
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest
@@ -73,6 +73,10 @@ class EngineAdmin:
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         partition, row = self._locate(request.id)
         return await steering.resume(partition, self._catalog(), row, request)
+
+    async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
+        partition, row = self._locate(request.id)
+        return await resetting.reset(partition, self._catalog(), row, request)
 
     async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
         """Run a statement on the tables of the partitions. SQLite is imported on first use, as few tests need it."""

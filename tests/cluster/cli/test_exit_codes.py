@@ -72,6 +72,7 @@ CLIENT_COMMANDS = [
     ("invocations", "pause", "inv_1"),
     ("invocations", "resume", "inv_1"),
     ("invocations", "restart", "inv_1"),
+    ("invocations", "reset", "inv_1"),
     ("jobs", "list"),
     *(("jobs", verb, "job_1") for verb in ("describe", "wait", "items", "cancel")),
     ("audit",),

@@ -22,7 +22,8 @@ import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.schedule_planner import SchedulePlanner
-from holdfast_partition_processor.machine.invocation.restart import lost_calls
+from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.reset.restart import lost_calls
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -389,6 +390,15 @@ class World:
         ]
         return c.RestartInvocation(self._ids[name], new_id, keep, options.get("dp", ""), request, tuple(calls))
 
+    def reset(self, words: list[str]) -> c.ResetInvocation:
+        (name,), options = options_of(words)
+        row = self._storage.get_invocation(t.sortable_id(self._ids[name]))
+        assert row is not None
+        self._name(f"{name}~{len(row.resets) + 1}", earlier_runs.id_of(row))
+        incarnation, request = int(options.get("incarnation", row.incarnation)), int(options.get("request", 0))
+        key = options.get("key", "").encode()
+        return c.ResetInvocation(row.id, incarnation, options.get("from", ""), key=key, request=request)
+
     def id_of(self, name: str) -> bytes:
         return self._ids[name]
 
@@ -490,6 +500,8 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "resume": _resume,
     "move": _move,
     "restart": World.restart,
+    "reset": World.reset,
+    "reset-callee": lambda world, words: c.ResetCallee(*map(world.id_of, words)),
     "schedule": World.schedule,
     "unschedule": World.unschedule,
     "schedule-fired": World.schedule_fired,

@@ -355,6 +355,8 @@ class World:
         ]
         number = partition_of_id(invocation_id, PARTITIONS)
         if (row := self.partitions[number].storage.get_invocation(t.sortable_id(invocation_id))) is not None:
+            step = self.rng.choice(["", "", "1", "2", "4"])
+            commands.append(c.ResetInvocation(row.id, row.incarnation, step, force=True, request=request))
             move = c.MoveInvocation(row.id, "dp_2", row.deployment, row.incarnation, row.attempt, row.commands)
             commands.append(move)
         return number, self.rng.choice(commands)

@@ -268,6 +268,8 @@ commands = st.one_of(
     st.builds(c.ResumeInvocation, ids, texts, small),
     st.builds(c.MoveInvocation, ids, texts, texts, small, small, small),
     st.builds(c.RestartInvocation, ids, ids, small | numbers, texts, small),
+    st.builds(c.ResetInvocation, ids, small, texts | st.sampled_from(["", "1", "2", "3"]), texts, st.booleans()),
+    st.builds(c.ResetCallee, ids, ids, st.none() | sinks),
     st.builds(c.SetLimitRule, texts, st.none() | st.just(LimitRule(Limit(1))), small, st.none() | small),
     st.builds(c.ChangeLimit, limit_ids, small | numbers, limits, limits),
     st.builds(c.UpdateLimitRules, limit_rules),

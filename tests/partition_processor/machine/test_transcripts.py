@@ -67,6 +67,8 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.LeaveLimit: "leave-limit ",
         c.ChangeLimit: "change-limit ",
         c.UpdateLimitRules: "limit-rules ",
+        c.ResetInvocation: "reset ",
+        c.ResetCallee: "reset-callee ",
         c.WithdrawAttempt: "withdraw ",
         c.FindQueuedCall: "find-queued ",
         c.QueuedCallFound: "queued-found ",

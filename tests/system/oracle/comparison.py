@@ -24,7 +24,7 @@ RANDOM_COLUMNS = ("partition", "partition_key", "scheduled_at", "scheduled_start
 """The last two are empty if a short delay has passed before the call reaches its partition."""
 ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
-NEW_COLUMNS = ("cancelled_at", "unread_signals")
+NEW_COLUMNS = ("cancelled_at", "unread_signals", "resets", "earlier_run_id", "earlier_run_of")
 """Columns that the previous release lacks."""
 NEW_WARNING = "ends without the result of its call"
 """The previous release leaves a call running without a message."""

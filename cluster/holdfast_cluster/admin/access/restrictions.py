@@ -164,7 +164,7 @@ async def of_invocation(call: RestrictedCall, request: Any) -> Any:
 
 
 async def onto_deployment(
-    call: RestrictedCall, request: pb.ResumeInvocationRequest | pb.RestartInvocationRequest
+    call: RestrictedCall, request: pb.ResumeInvocationRequest | pb.RestartInvocationRequest | pb.ResetInvocationRequest
 ) -> Any:
     """Like `of_invocation`, and it also checks the deployment."""
     service = await _own_service(call, request.id)

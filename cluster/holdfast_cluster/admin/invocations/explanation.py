@@ -37,7 +37,7 @@ from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
-from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Suspicion, Waiting
+from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Reset, Status, Suspicion, Waiting
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
@@ -102,6 +102,8 @@ def explain(
         )
         if found.cancelled_ms and found.status is not Status.COMPLETED and stay is None:
             explained.causes.insert(0, _cause_message(_cancellation_cause(found)))  # It is no reason to wait.
+        if found.resets and found.status is not Status.COMPLETED:
+            explained.causes.append(_cause_message(_reset_cause(found.resets[-1])))
         if len(causes) == 1 and not explained.more_causes:
             only_cause[invocation_id] = causes[0].leads_to
         for cause in causes:
@@ -224,6 +226,11 @@ def causes_of(
                 yield from _running_causes(row, storage, None if attempt is None else attempt.awaited, limit)
         case Status.COMPLETED:
             yield from _left_permits(row, storage)
+
+
+def _reset_cause(reset: Reset) -> Cause:
+    remedy = f"`holdfast invocations describe {encode_invocation_id(reset.earlier_run)}` shows the earlier run"
+    return Cause(f"it was reset from entry {reset.entry}", reset.at_ms, remedy)
 
 
 def _cancellation_cause(row: Invocation) -> Cause:

@@ -20,12 +20,14 @@ from msgspec.structs import replace
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
+from holdfast_cluster.admin.jobs.actions import NEW_IDENTITY
 from holdfast_cluster.admin.leader_requests import STATUSES, EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.restart import WORKFLOW_REFUSED, lost_calls
+from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_keeps_nothing_undone, read_run
+from holdfast_partition_processor.machine.reset.restart import WORKFLOW_REFUSED, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Cancel,
@@ -52,7 +54,7 @@ IDS_MAX = 1_000
 BATCH_SIZE = 100
 """Invocations processed in one loop iteration. More would delay calls."""
 BATCH_WAIT_SECONDS = 0.2
-_SINGLE_METHODS = re.compile(r"(Cancel|Kill|Pause|Resume|Restart|Purge|PurgeJournalOf)Invocation")
+_SINGLE_METHODS = re.compile(r"(Cancel|Kill|Pause|Resume|Restart|Reset|Purge|PurgeJournalOf)Invocation")
 
 
 COMMANDS: Mapping[str, Callable[[bytes, int], JobAction]] = {
@@ -100,7 +102,7 @@ async def resume(
 def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> ResumeInvocation:
     """``deployment`` is as in the rpc's request. Raises Refused."""
     is_kept = deployment in ("", KEEP)
-    return ResumeInvocation(row.id, "" if is_kept else _deployment(catalog, row, deployment, INACTIVE_STATUSES))
+    return ResumeInvocation(row.id, "" if is_kept else deployment_for(catalog, row, deployment, INACTIVE_STATUSES))
 
 
 async def restart(
@@ -114,7 +116,8 @@ async def restart(
     """Run a completed invocation again with a new id. Raises AdminError."""
     command = restart_command(storage, catalog, row, fresh_id, request.deployment, request.keep_through)
     await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
-    return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(command.new_id))
+    warnings = [NEW_IDENTITY] if request.keep_through else []
+    return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(command.new_id), warnings=warnings)
 
 
 def restart_command(
@@ -124,7 +127,12 @@ def restart_command(
 
     If a part of the journal is copied, the default is the same deployment, because its code wrote that journal.
     """
-    deployment_id = _deployment(catalog, row, deployment or (KEEP if keep_through else LATEST), ENDED)
+    deployment_id = deployment_for(catalog, row, deployment or (KEEP if keep_through else LATEST), ENDED)
+    if keep_through and row.status is Status.COMPLETED and not row.journal_purged:
+        try:
+            check_keeps_nothing_undone(read_run(storage, row), keep_through + 1)
+        except ResetRefused as refused:
+            raise Refused(refused.detail) from None
     new_id = row.id[:PARTITION_KEY_BYTES] + fresh_id[PARTITION_KEY_BYTES:]
     calls = tuple(_resolved(catalog, row, lost_calls(storage, row, keep_through)))
     return RestartInvocation(row.id, new_id, keep_through, deployment_id, calls=calls)
@@ -198,6 +206,8 @@ async def steer_many(
             return _refused(error)
         if isinstance(answer, pb.RestartInvocationResponse):
             return pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE, new_id=answer.invocation_id)
+        if isinstance(answer, pb.ResetInvocationResponse):
+            return pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE)
         return pb.SteeredInvocation(outcome=answer.outcome)
 
     if method not in COMMANDS:
@@ -293,7 +303,7 @@ def names_deployment(requested: str) -> bool:
     return requested not in ("", KEEP, LATEST)
 
 
-def _deployment(catalog: Catalog, row: Invocation, requested: str, valid_statuses: frozenset[Status]) -> str:
+def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_statuses: frozenset[Status]) -> str:
     """Resolve the requested deployment, which must have the invocation's handler, to its id. Raises Refused.
 
     ``valid_statuses`` are those in which the action would succeed, so that an error is due to the deployment alone.
@@ -328,6 +338,10 @@ def refusal_of(reply: Reply, text: str, early: int = 0) -> AdminError:
             refused = Refused(f"invocation {text} is running; pause it first to make it start another attempt")
             refused.http_status = ALREADY_RUNNING_STATUS
             return refused
+        case Outcome.UNDER_WAY:
+            return Refused(f"invocation {text} has not ended; pause, cancel or kill it first")
+        case Outcome.SUPERSEDED:
+            return Refused(f"invocation {text} only shows an earlier run of {reply.detail}; use that id")
         case Outcome.GONE:
             refused = Refused(f"the journal of invocation {text} is not stored: it has expired or was purged")
             refused.http_status = 410
@@ -336,7 +350,7 @@ def refusal_of(reply: Reply, text: str, early: int = 0) -> AdminError:
             invalid = InvalidRequest(f"invocation {text}: {reply.detail}")
             invalid.http_status = 422 if reply.detail == WORKFLOW_REFUSED else 0
             return invalid
-        case Outcome.CONFLICT:  # A job's leader has refused the action; see `RunJobItem`.
+        case Outcome.CONFLICT:  # The detail says why a reset, or the leader of a job, has refused.
             return Refused(reply.detail)
         case _:
             raise AssertionError(f"unexpected reply to an operator's command: {reply}")

@@ -28,10 +28,11 @@ from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
 from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
+from holdfast_partition_processor.machine.invocation.references import reset_point
 from holdfast_partition_processor.machine.journal.notification import failure_message
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
-from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
+from holdfast_partition_processor.model.invocation import Invocation, Reset, Status, Waiting
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
@@ -125,11 +126,22 @@ def invocation_message(
         attributes={name: attribute_text(value) for name, value in row.attributes} if row.attributes else None,
         awakeables=row.awakeables,
         checkpoints=row.checkpoints,
+        resets=[_reset_message(row, each) for each in row.resets] if row.resets else None,
+        earlier_run_of=encode_invocation_id(row.earlier_run_of) if row.earlier_run_of else "",
         cancelled_at_ms=row.cancelled_ms,
         unread_signals=row.unread_signals,
         deadline_at_ms=t.clamp_time(row.deadline_at_ms),
         on_failure="" if on_failure is None else f"{on_failure.service}/{on_failure.handler}",
         on_failure_id=encode_invocation_id(callee_id(row, on_failure)) if on_failure and row.failure else "",
+    )
+
+
+def _reset_message(row: Invocation, reset: Reset) -> admin_pb2.InvocationReset:
+    return admin_pb2.InvocationReset(
+        earlier_run_id=encode_invocation_id(reset.earlier_run),
+        at_ms=reset.at_ms,
+        from_entry=reset.entry,
+        point=reset_point(row, reset),
     )
 
 

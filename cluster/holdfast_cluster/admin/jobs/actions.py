@@ -13,6 +13,11 @@ IDS_MAX = 100_000
 """Invocations that a job's request may name. They are stored in one log entry."""
 NOTHING_CHANGED = "nothing was changed"
 """The end of an error message which guarantees that no job was created, or that the job has touched no invocation."""
+NEW_IDENTITY = (
+    "a restart under a new id has another ctx.id than its kept steps saw, and answers to their awakeables don't reach "
+    "it; `holdfast invocations reset` keeps both"
+)
+"""The warning for a restart that keeps a part of the journal."""
 
 
 class Action(NamedTuple):
@@ -28,6 +33,7 @@ ACTIONS = {
     "PAUSE": Action("PauseInvocation", ("ready", "running", "backing_off", "suspended")),
     "RESUME": Action("ResumeInvocation", ("paused",)),
     "RESTART": Action("RestartInvocation", ("failed",)),
+    "RESET": Action("ResetInvocation", ("failed",)),
     "PURGE": Action("PurgeInvocation", ("completed",)),
     "PURGE_JOURNAL": Action("PurgeJournalOfInvocation", ("completed",)),
 }

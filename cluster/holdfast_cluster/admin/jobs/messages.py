@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from holdfast_cluster.admin.invocations.resetting import check_step
 from holdfast_cluster.admin.invocations.steering import refusal_of
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, Action
 from holdfast_cluster.routing.admin_error import InvalidRequest
@@ -33,8 +34,11 @@ def check_request(request: pb.CreateJobRequest, now_ms: int) -> None:
             raise InvalidRequest(f"{name} has more than {KEY_CHARACTERS_MAX} characters")
     if request.ids and request.created_before_ms:
         raise InvalidRequest("created_before_ms applies only to a filter")
-    if request.deployment and action not in (ACTIONS["RESUME"], ACTIONS["RESTART"]):
-        raise InvalidRequest("deployment applies only to the actions resume and restart")
+    if request.deployment and action not in (ACTIONS["RESUME"], ACTIONS["RESTART"], ACTIONS["RESET"]):
+        raise InvalidRequest("deployment applies only to the actions resume, restart and reset")
+    if (request.from_step or request.force) and action is not ACTIONS["RESET"]:
+        raise InvalidRequest("from_step and force apply only to the action reset")
+    check_step(request.from_step)
     if request.keep_through and action is not ACTIONS["RESTART"]:
         raise InvalidRequest("keep_through applies only to the action restart")
     rate_per_second(request)
@@ -108,6 +112,8 @@ def job_message(job: Job) -> pb.Job:
         filter=_effective_filter(request),
         deployment=request.deployment,
         keep_through=request.keep_through,
+        from_step=request.from_step,
+        force=request.force,
         rate=request.rate,
         state=pb.Job.State.Value(job.state.name),
         problem=job.problem,

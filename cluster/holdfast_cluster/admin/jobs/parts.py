@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.listing import matches
+from holdfast_cluster.admin.invocations.resetting import reset_command, restart_as_reset
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     names_deployment,
@@ -211,6 +212,13 @@ class JobParts:
             command: JobAction
             if action == pb.Job.RESUME:
                 command = resume_command(catalog, row, request.deployment)
+            elif action == pb.Job.RESET:
+                one = pb.ResetInvocationRequest(
+                    from_step=request.from_step, deployment=request.deployment, force=request.force
+                )
+                command = reset_command(catalog, row, one)
+            elif as_reset := restart_as_reset(row, request.keep_through, request.deployment):
+                command = reset_command(catalog, row, as_reset)
             elif action == pb.Job.RESTART:
                 command = restart_command(
                     processor.storage, catalog, row, self._new_id(), request.deployment, request.keep_through

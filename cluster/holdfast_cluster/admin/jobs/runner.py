@@ -50,6 +50,8 @@ ITEMS_PER_STEP = 32
 """Invocations that one step changes. They are applied in one loop iteration, which every call has to wait for."""
 COPIED_ENTRIES_PER_STEP = 1_000
 """Journal entries that the restarts of one step copy."""
+ENTRIES_PER_RESET = 200
+"""An estimate, since a reset copies a whole journal, whose length only its partition knows."""
 RETRY_SECONDS = 1.0
 REPORT_SECONDS = 0.5
 """Interval at which the job's row gets new counts, and at which a waiting runner notices a cancellation."""
@@ -162,7 +164,8 @@ class JobRunner:
     async def _run_wave(self, wave: int, partition: int) -> int:
         """Apply the action to the partition's items of this wave, and return its next wave, or 0."""
         await self._step(partition, Submit(AdvanceJobPart(self._job.id, PartStage.RUNNING)))
-        count = min(ITEMS_PER_STEP, COPIED_ENTRIES_PER_STEP // (1 + self._request.keep_through))
+        copied = ENTRIES_PER_RESET if self._request.action == pb.Job.RESET else 1 + self._request.keep_through
+        count = min(ITEMS_PER_STEP, COPIED_ENTRIES_PER_STEP // copied)
         if self._rate is not None:
             count = min(count, int(self._rate / 10))
         later = await self._pass(partition, lambda start: Run(self._job, start, wave, max(1, count)))

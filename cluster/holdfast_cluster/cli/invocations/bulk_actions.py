@@ -1,4 +1,4 @@
-"""Applies cancel, kill, pause, resume, restart or purge to one invocation or to thousands.
+"""Applies cancel, kill, pause, resume, restart, reset or purge to one invocation or to thousands.
 
 A failure for one invocation, for example because it has completed or was purged, does not stop the others. All failures
 are reported at the end.
@@ -18,7 +18,7 @@ from uuid import uuid4
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NOTHING_CHANGED
+from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NEW_IDENTITY, NOTHING_CHANGED
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
 from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
@@ -68,6 +68,7 @@ PURGE_JOURNAL = Operation(*ACTIONS["PURGE_JOURNAL"], "purge the journal of", "pu
 PAUSE = Operation(*ACTIONS["PAUSE"], "pause", "paused", pending_effect="pauses when it has to wait")
 RESUME = Operation(*ACTIONS["RESUME"], "resume", "resumed", ("backing_off", "suspended"))
 RESTART = Operation(*ACTIONS["RESTART"], "restart", "restarted", ("completed",))
+RESET = Operation(*ACTIONS["RESET"], "reset", "reset", ("completed", "paused"))
 
 
 @dataclass
@@ -381,6 +382,8 @@ def _report(operation: Operation, tally: Tally, as_json: bool) -> None:
         click.echo("no invocations match", err=True)
     else:
         _print_summary(operation, tally)
+    if operation.fields.get("keep_through") and any(old != new for old, new in tally.new_ids.items()):
+        click.echo(advice(NEW_IDENTITY), err=True)
     _raise_errors([error for _, error in tally.failed])
 
 

@@ -38,6 +38,7 @@ from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
+from holdfast_cluster.cli.invocations.reset import reset
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ _journals_limit_option = click.option("--limit", type=click.IntRange(1, 100_000)
 
 @click.group()
 def invocations() -> None:
-    """List, inspect, explain, replay, export, signal, cancel, pause, resume, restart, kill and purge invocations.
+    """List, inspect, explain, replay, export, signal, cancel, pause, resume, reset, kill and purge invocations.
 
     \b
     Examples:
@@ -423,7 +424,8 @@ def restart(
 ) -> None:
     """Run completed invocations again with the same input, as new ones; prints the new ID.
 
-    Their journals must still be retained. State is not rolled back: what the first run wrote stays. Give IDs or
+    To continue from a step under the same ID, use `reset`; for a workflow, --keep-through does that. Their
+    journals must still be retained. State is not rolled back: what the first run wrote stays. Give IDs or
     filters, which select failed invocations unless --status is given; with filters, the command shows the count and
     asks for confirmation, unless --yes is given.
 
@@ -435,6 +437,9 @@ def restart(
     """
     operation = replace(bulk_actions.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
     bulk_actions.run(operation, ids, filters, yes, address, as_json)
+
+
+invocations.add_command(reset)
 
 
 def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:
@@ -460,6 +465,8 @@ def _info(item: object, now: int) -> str:
         note = f"goes on {format_span(max(0, now - item.cancelled_at_ms))} after it was cancelled"
     elif item.cancelled_at_ms and not item.failed:
         note = "succeeded after it was cancelled"
+    if item.earlier_run_of:
+        return f"an earlier run of {item.earlier_run_of}"
     unread = f"unread signals: {item.unread_signals:,}" if item.unread_signals else ""
     return "; ".join(filter(None, (note, unread, _status_info(item, now))))
 

@@ -79,7 +79,7 @@ async function table(method, path, body) {
 }
 export const query = sql => table("POST", "query", JSON.stringify({ query: sql }));
 const COLUMNS =
-	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals";
+	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of";
 function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
@@ -114,6 +114,7 @@ export const overrideSettings = (name, handler, settings, dry_run) => rest("PATC
 export const openApi = async name => (await request("GET", `api/services/${part(name)}/openapi`)).text;
 
 export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
+export const reset = (id, fields) => rest("POST", `invocations/${part(id)}/reset`, fields);
 export const restartFrom = (id, entry, deployment) => rest("PATCH", `invocations/${part(id)}/restart-as-new?${parameters({ keep_through: entry - 1, deployment })}`);
 const TEXT = { "content-type": "text/plain; charset=utf-8" };
 /** For a signal and an awakeable, `body` is the error's message if `rejects` is set, and otherwise JSON. */

@@ -15,7 +15,7 @@ const FOLLOW_INTERVAL_MS = 500;
 const REPEATABLE = ["status", "attribute", "where"];
 const RATES = [["", "As fast as possible"], ...["1000/s", "100/s", "10/s", "1/s", "10/m"].map(rate => [rate, `At most ${rate}`])];
 /** What an action selects if the filter has no status, where that is less than it allows. The command line does the same. */
-const DEFAULT_STATUSES = { resume: ["paused"], "restart-as-new": ["failed"] };
+const DEFAULT_STATUSES = { resume: ["paused"], reset: ["failed"], "restart-as-new": ["failed"] };
 
 /** Returns the statuses among `wanted` that an action allows. If none is wanted, returns those that it is meant for. */
 export function statusesFor(verb, wanted) {
@@ -55,7 +55,7 @@ export async function performAsJob(verb, pairs) {
 		counted, // The latest preview, with the key that makes a repeated submission harmless.
 		previews = 0;
 	try {
-		if (action === "resume" || action === "restart") {
+		if (["resume", "reset", "restart"].includes(action)) {
 			const { groups } = await previewJob({ action, filter });
 			choice = await deploymentField(groups.map(one => ({ target_service_name: one.service, pinned_deployment_id: one.deployment_id })));
 		}

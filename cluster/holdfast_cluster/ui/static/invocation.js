@@ -5,7 +5,7 @@ import { clock, count, duration, moment, number, pretty, took } from "./format.j
 import { actionButton, warning } from "./forms.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, richText, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
 import { completeAwakeable, sendSignal } from "./signals.js";
-import { ACTIONS, actionLabel, perform, restartFrom } from "./steering.js";
+import { ACTIONS, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
 
 const PART = 200;
@@ -84,7 +84,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 							gap: journal.gap,
 							rescale: to => ((scale = to), draw()),
 							unfold,
-							restart: row.completed_at && may("operate") && (lane => restart(row, lane))
+							again: may("operate") && !row.earlier_run_of && runAgain(row)
 						}),
 				h(
 					"div.pair",
@@ -134,7 +134,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function title(row) {
-		const fits = Object.entries(ACTIONS).filter(([, [, states]]) => states.includes(stateOf(row)));
+		const fits = Object.entries(ACTIONS).filter(([verb, [, states]]) => states.includes(stateOf(row)) && (!row.earlier_run_of || verb === "purge"));
 		return h(
 			"header.head",
 			state(stateOf(row)),
@@ -182,6 +182,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			],
 			row.cancelled_at && ["Cancelled", ago(row.cancelled_at), " ago", row.completion_failure ? "" : ", but its handler went on"],
 			row.unread_signals > 0 && ["Unread signals", h("span.bad", number(row.unread_signals))],
+			row.earlier_run_of && ["Earlier run of", toInvocation(row.earlier_run_of, h("code", row.earlier_run_of))],
+			row.earlier_run_id && ["Reset", row.resets > 1 ? `${row.resets} times; ` : "once; ", toInvocation(row.earlier_run_id, "the run before")],
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],
@@ -225,6 +227,12 @@ export default function invocation({ parts: [id], draw, load, go }) {
 
 	async function resume(other) {
 		if (await perform("resume", await api.invocations(`id = ${api.quote(other)}`))) load();
+	}
+
+	/** Returns how the invocation can run again from a line of its timeline, if it can. */
+	function runAgain(row) {
+		if (ACTIONS.reset[1].includes(stateOf(row))) return { word: "Reset", from: lane => resetFrom(row, lane).then(() => load()) };
+		return row.completed_at && { word: "Restart", from: lane => restart(row, lane) };
 	}
 
 	async function restart(row, lane) {

@@ -1,10 +1,11 @@
-// The actions on chosen invocations: resume, pause, restart, purge, cancel and kill.
+// The actions on chosen invocations: resume, pause, reset, restart, purge, cancel and kill.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { deploymentField } from "./deployment-choice.js";
 import { count, number } from "./format.js";
 import { commandLine, failureText, formDialog, previewList, warning } from "./forms.js";
 import { richText, state, stateOf, toast, toInvocation } from "./parts.js";
+import { resetDialog } from "./reset.js";
 
 const STARTED = ["running", "ready", "backing-off", "suspended"];
 const UNFINISHED = [...STARTED, "pending", "scheduled", "paused"];
@@ -14,6 +15,7 @@ const ENDED = ["completed", "failed"];
 export const ACTIONS = {
 	resume: ["Resume", ["paused", "backing-off", "suspended"], "The next attempt starts now. Finished steps do not run again.", "Resumed"],
 	pause: ["Pause", STARTED, "The invocation is paused until it is resumed. A running handler pauses at its next wait.", "Asked to pause"],
+	reset: ["Reset", ["failed", "paused"], "Each runs again under its own id, from what has failed. Finished steps do not run again.", "Reset"],
 	"restart-as-new": ["Restart", ENDED, "Starts a new invocation with the same input. All steps run again, and state is not rolled back.", "Restarted"],
 	purge: ["Purge", ENDED, "Removes the journal, the result and a workflow's state. A later call with the same key starts a new run.", "Purged"],
 	cancel: ["Cancel", UNFINISHED, "The handler is notified and may clean up. Its callees are cancelled first.", "Asked to cancel"],
@@ -33,8 +35,9 @@ export async function perform(verb, rows) {
 		ids = fit.map(row => row.id);
 	if (!fit.length) return toast(`Nothing was changed: no invocation is in a state that allows ${word.toLowerCase()}`) ?? null;
 	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids);
-	const choice = verb === "resume" || verb === "restart-as-new" ? await choiceOfDeployment(fit) : { fields: [] };
+	const choice = ["resume", "reset", "restart-as-new"].includes(verb) ? await choiceOfDeployment(fit) : { fields: [] };
 	if (!choice) return null;
+	if (verb === "reset" && rows.length === 1) return resetDialog(rows[0], choice);
 	const groups = Map.groupBy(fit, row => `${row.target_service_name}/${row.target_handler_name}`);
 	const leftOut = rows.length - fit.length;
 	return formDialog({
@@ -67,13 +70,19 @@ export async function perform(verb, rows) {
 	});
 }
 
+/** Resets an invocation from a line of its timeline. Resolves to the node's response, or null. */
+export async function resetFrom(row, lane) {
+	const choice = await choiceOfDeployment([row]);
+	return choice && resetDialog(row, choice, lane);
+}
+
 /** Restarts a completed invocation with the journal entries before `index`. Resolves to the new id, or null. */
 export async function restartFrom(row, { index, name }) {
 	const choice = await choiceOfDeployment([row]);
 	if (!choice) return null;
 	return formDialog({
 		title: `Restart from ${name || "here"}?`,
-		explanation: "A new invocation starts with the journal entries before this line. Steps from here on run again.",
+		explanation: "A new invocation starts with the journal entries before this line. Steps from here on run again, and see another ctx.id.",
 		fields: choice.fields,
 		preview: async values => choice.advice(values.deployment),
 		confirm: "Restart",

@@ -176,7 +176,7 @@ function scaleOf(lanes, from, to, mode) {
 	return { cut, place, ticks };
 }
 
-export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale, unfold, restart }) {
+export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale, unfold, again }) {
 	const first = Math.min(createdAt, ...lanes.map(lane => lane.start)),
 		last = Math.max(now, ...lanes.map(lane => lane.end ?? 0));
 	const scale = scaleOf(lanes, first, last, mode),
@@ -255,7 +255,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.result != null && lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
 					lane.callee && [h("dt", "Invocation"), h("dd", toInvocation(lane.callee, lane.callee))]
 				),
-				restart && lane.index && !lane.depth && h("button", { onclick: () => restart(lane) }, "Restart from here…")
+				again && lane.index && !lane.depth && h("button", { onclick: () => again.from(lane) }, `${again.word} from here…`)
 			)
 		);
 

@@ -17,6 +17,7 @@ from holdfast_partition_processor.machine.invocation import left_calls, lifecycl
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
+from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.invocation import Status
@@ -44,6 +45,14 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
     elif update is not None and retention.is_expired(update.row, context.now_ms):
         retention.purge(context, update)
         update = None
+    elif update is not None and command.reruns_failed and _is_failed_workflow(update):
+        if not update.row.journal_purged and update.length <= earlier_runs.ENTRIES_MAX:
+            earlier_runs.keep(context, update.row)
+        retention.purge(context, update)
+        update = None
+    elif update is not None and command.follows_reset and update.row.by_id == command.by_id:
+        context.send(c.ResetCallee(update.id, command.by_id, command.sink))
+        return
     if update is None and _waits_for_itself(context, command):
         assert command.sink is not None
         context.respond(command.sink, None, locks.self_deadlock(command.target))
@@ -67,6 +76,10 @@ def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
     if command.by is not c.InvokedBy.INGRESS or row.by is not c.InvokedBy.INGRESS or command.by_id != row.by_id:
         return False
     return bool(command.by_id) or (command.idempotency_key is None and not retention.is_workflow(row))
+
+
+def _is_failed_workflow(update: InvocationUpdate) -> bool:
+    return retention.is_workflow(update.row) and update.row.failure is not None
 
 
 def _is_repeated_by_restart(update: InvocationUpdate, command: c.Invoke) -> bool:

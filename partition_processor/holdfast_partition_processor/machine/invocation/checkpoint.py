@@ -45,7 +45,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     if update.row.holds:
         hold_release.end_all(context, update, keeps_borrowed=True)
     signals = _unconsumed_signals(context, update, message)
-    carried = _recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
+    carried = recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
     input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     assert input_frame is not None, "a running invocation has its input"
     entry = pb.InputCommandMessage.FromString(input_frame.raw[HEADER_BYTES:])
@@ -128,7 +128,7 @@ def _unconsumed_signals(
     return found
 
 
-def _recent_signal_ids(context: ApplyContext, update: InvocationUpdate) -> list[tuple[bytes, int]]:
+def recent_signal_ids(context: ApplyContext, update: InvocationUpdate) -> list[tuple[bytes, int]]:
     """Return the keys and arrival times of the recent signal ids.
 
     Such a row holds a journal index. After a checkpoint it holds the time instead, which is at least 2**32.

@@ -29,13 +29,18 @@ def rows_to_carry(context: ApplyContext, update: InvocationUpdate) -> list[tuple
     """Return the rows of the calls that have not ended, for a checkpoint that is about to empty the journal."""
     if context.format < LEFT_CALLS_FORMAT:
         return []
-    rows = _open_rows(context, update, _LEFT)
+    rows = open_rows(context, update)
     if pending := list(pending_calls(context.storage, update.id)):
         cancelled = set(_cancelled_by_handler(context, update))
         for completion_id, callee in pending:
             key = _LEFT + _SINK.pack(update.row.incarnation, completion_id) + callee
             rows.append((key, _CANCELLED if callee in cancelled else _RUNNING))
     return rows
+
+
+def open_rows(context: ApplyContext, update: InvocationUpdate) -> list[tuple[bytes, int]]:
+    """Return the rows of the calls that earlier checkpoints have left running, and that have not ended."""
+    return _open_rows(context, update, _LEFT)
 
 
 def note_result(context: ApplyContext, update: InvocationUpdate, sink: ResponseSink) -> None:

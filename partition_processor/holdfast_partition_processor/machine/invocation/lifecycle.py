@@ -403,7 +403,7 @@ def finish(
     for sink in row.sinks:
         context.respond(sink, value, failure)
     if row.status is not _INVOKED or update.sleeps > 0:
-        _drop_pending(context, update)
+        drop_pending(context, update)
     if row.awaits_events:
         waits.withdraw_all(context, update)
     if row.list_bytes:
@@ -467,7 +467,7 @@ def report_to_trace(context: ApplyContext, update: InvocationUpdate, failure: Fa
         context.actions.append(InvocationStopped(update.row, first.raw, failure))
 
 
-def _drop_pending(context: ApplyContext, update: InvocationUpdate) -> None:
+def drop_pending(context: ApplyContext, update: InvocationUpdate) -> None:
     """Delete the invocation's timers and inbox row, so that they can't affect a later invocation with the same id."""
     row = update.row
     if row.status is Status.SCHEDULED:

@@ -31,8 +31,9 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import FIRST_FORMAT, Target
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, callee_fresh_id, derived_fresh_id
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import Invocation, Reset
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
+from holdfast_proto import endpoint_pb2 as ep
 
 FIRST_RUN = 1
 LOCAL_CALLS_MAX = 8
@@ -120,6 +121,41 @@ def _without_old_entries(context: ApplyContext, counts: bytes, today: int) -> by
     if context.now_ms < (context.storage.get(t.META, b"", HISTORY_START) or 0) + FLOOR_PAUSE_DAYS * _DAY_MS:
         return counts
     return _FLOOR.pack(floor) + counts[position:]
+
+
+# ------------------------------------------------------------ resets
+
+
+def next_awakeables(row: Invocation) -> int:
+    """Return the start of the range for the awakeables that the invocation creates after its next reset."""
+    used = [each.awakeables for each in row.resets[-1:] if each.checkpoints == row.checkpoints] or [row.awakeables]
+    return (used[0] // AWAKEABLES_PER_RUN + 1) % AWAKEABLE_RANGES * AWAKEABLES_PER_RUN
+
+
+def reset_point(row: Invocation, reset: Reset) -> ep.ResetPoint | None:
+    """Return what the SDK must know about a reset; None if a checkpoint has replaced the journal since."""
+    if reset.checkpoints != row.checkpoints:
+        return None
+    return ep.ResetPoint(commands=reset.commands, awakeables=reset.awakeables, renews=reset.renews)
+
+
+def reset_points(row: Invocation) -> list[ep.ResetPoint]:
+    return [point for each in row.resets if (point := reset_point(row, each)) is not None]
+
+
+def after_reset(old: Invocation, new: Invocation) -> Invocation:
+    """Return the row of a run that its last reset has begun, with a seed that gives its new calls new ids.
+
+    The SDK renews random values and awakeables where the kept commands end; see `Reset`. If none is kept, the row does
+    that too, which works for any SDK.
+    """
+    reset = new.resets[-1]
+    seed = _seed(old.id + b"reset %d" % len(new.resets), old.call_seed or old.incarnation)
+    if reset.commands:
+        return replace(new, call_seed=seed)
+    return replace(
+        new, call_seed=seed, random_seed=seed if reset.renews else new.random_seed, awakeables=reset.awakeables
+    )
 
 
 # ------------------------------------------------------------ checkpoints and calls

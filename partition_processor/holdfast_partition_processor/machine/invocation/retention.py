@@ -76,7 +76,7 @@ def is_expired(row: Invocation, now_ms: int) -> bool:
 
 def may_be_called_again(row: Invocation) -> bool:
     """Return whether a new call can have the same id, which is the case only if the id is a hash of its key."""
-    return is_workflow(row) or row.idempotency_key is not None
+    return (is_workflow(row) and not row.earlier_run_of) or row.idempotency_key is not None
 
 
 def completion_due_ms(row: Invocation) -> int:
@@ -141,15 +141,24 @@ def purge(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def delete_retained(context: ApplyContext, update: InvocationUpdate, longest_ms: int) -> None:
     """Delete a completed invocation and its remaining timers. The caller has deleted the PURGE timer."""
-    row = update.row
+    _drop_earlier_timers(context, update.row, longest_ms)
+    context.storage.delete_group(t.OUTPUT, update.sub)
+    remove(context, update)
+
+
+def drop_timers(context: ApplyContext, row: Invocation) -> None:
+    """Delete all timers of a completed invocation, because it runs again."""
+    context.drop_timer(purge_due_ms(row), t.timer(TimerKind.PURGE, row.id))
+    _drop_earlier_timers(context, row, retention_ms(row))
+
+
+def _drop_earlier_timers(context: ApplyContext, row: Invocation, longest_ms: int) -> None:
     if 0 < row.journal_retention_ms < longest_ms:
         context.drop_timer(journal_due_ms(row), t.timer(TimerKind.PURGE_JOURNAL, row.id))
     if row.stream is not None and row.stream.kept_ms < longest_ms:
         context.drop_timer(_stream_due_ms(row), t.timer(TimerKind.PURGE_STREAM, row.id))
     if is_workflow(row) and 0 < row.completion_retention_ms < longest_ms:
         context.drop_timer(completion_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
-    context.storage.delete_group(t.OUTPUT, update.sub)
-    remove(context, update)
 
 
 def remove(context: ApplyContext, update: InvocationUpdate) -> None:

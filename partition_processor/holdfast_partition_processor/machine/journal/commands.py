@@ -257,6 +257,8 @@ def call(
             flow=resolved.flow,
             is_repeated=is_repeated,
             deployment=resolved.deployment,
+            reruns_failed=resolved.reruns_failed,
+            follows_reset=bool(update.row.resets),
         )
     )
 

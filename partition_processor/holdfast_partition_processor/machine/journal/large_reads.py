@@ -9,6 +9,7 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
@@ -41,10 +42,10 @@ def drop_values(context: ApplyContext, update: InvocationUpdate) -> None:
         context.storage.put(t.JOURNAL, update.sub, sub, Frame(raw, frame.appended_ms))
 
 
-def first_dropped(context: ApplyContext, update: InvocationUpdate) -> int | None:
+def first_dropped(storage: t.TableReader, row: Invocation) -> int | None:
     """Return the index of a completed invocation's first command whose value was dropped, or None."""
-    commands = (int.from_bytes(sub, "big") for sub, _ in context.storage.scan(t.LARGE_READS, update.sub, limit=1))
-    return next(commands, None)
+    reads = storage.scan(t.LARGE_READS, t.sortable_id(row.id), limit=1)
+    return next((int.from_bytes(sub, "big") for sub, _ in reads), None)
 
 
 def purge(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -16,6 +16,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.state_list import ListHead
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
@@ -53,22 +54,22 @@ def read(context: ApplyContext, update: InvocationUpdate, message: pb.ReadListCo
 
 def release(context: ApplyContext, update: InvocationUpdate) -> None:
     """Release the pins of an invocation that completes, or whose journal a checkpoint is about to replace."""
-    for _, found in list(_reads(context, update)):
+    for _, found in list(_reads(context.storage, update.sub)):
         lists.unpin(context.storage, update.object, found.key, found.first, update.id)
 
 
-def first_deleted(context: ApplyContext, update: InvocationUpdate, through: int) -> int | None:
+def first_deleted(storage: t.TableReader, row: Invocation, through: int) -> int | None:
     """Return the index of the first command up to ``through`` whose items are not all stored any more, or None."""
-    for command, found in _reads(context, update, through):
-        head = context.storage.get(t.LISTS, update.object, found.key)
+    for command, found in _reads(storage, t.sortable_id(row.id), through):
+        head = storage.get(t.LISTS, t.object_group(row.target.service, row.target.key or ""), found.key)
         if head is None or head.created != found.created or head.stored > found.first:
             return command
     return None
 
 
 def pin_copied(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Pin the reads in the journal that a restart has copied. `first_deleted` must have found none."""
-    for _, found in list(_reads(context, update)):
+    """Pin the reads in the journal that a restart or a reset has copied. `first_deleted` must have found none."""
+    for _, found in list(_reads(context.storage, update.sub)):
         _pin(context, update, found, update.row.list_bytes + _cost(context, update, found))
 
 
@@ -84,11 +85,9 @@ def _pin(context: ApplyContext, update: InvocationUpdate, found: pb.ListRange, l
     update.row = replace(update.row, list_bytes=list_bytes)
 
 
-def _reads(
-    context: ApplyContext, update: InvocationUpdate, through: int | None = None
-) -> Iterator[tuple[int, pb.ListRange]]:
+def _reads(storage: t.TableReader, sub: bytes, through: int | None = None) -> Iterator[tuple[int, pb.ListRange]]:
     """Yield the index and result of each command up to ``through`` that has read items. Its result follows it."""
-    frames = context.storage.scan(t.JOURNAL, update.sub, limit=None if through is None else through + 2)
+    frames = storage.scan(t.JOURNAL, sub, limit=None if through is None else through + 2)
     for index, (_, frame) in enumerate(frames):
         if HEADER.unpack_from(frame.raw)[0] == _COMPLETION:
             found = pb.Notification.FromString(frame.raw[HEADER_BYTES:]).list_range

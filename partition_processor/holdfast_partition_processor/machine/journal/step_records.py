@@ -17,7 +17,7 @@ stored for a step that is still queued.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
@@ -70,6 +70,15 @@ def copy(context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, st
     for step in steps:
         if (record := _read(context, old, step)) is not _NO_RECORD:
             _write(context, new, step, record)
+
+
+def keep_progress(
+    context: ApplyContext, new: InvocationUpdate, records: list[tuple[bytes, t.StepRecord]], steps: Container[int]
+) -> None:
+    """Give these steps the progress that they had before a reset. They may start again."""
+    for sub, record in records:
+        if (step := int.from_bytes(sub, "big")) in steps and record.progress is not None:
+            _write(context, new, step, replace(record, start_token=0))
 
 
 def _read(context: ApplyContext, update: InvocationUpdate, step: int) -> t.StepRecord:

@@ -6,6 +6,8 @@ runs again may emit different items, so its frame is flagged and its earlier ite
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
@@ -84,6 +86,31 @@ def _retract(context: ApplyContext, update: InvocationUpdate, stream: StreamStat
         if row.values and row.step != step:
             stream = _append(context, update, stream, replace(row, index=stream.index))
     return stream
+
+
+def rewind_for_reset(context: ApplyContext, update: InvocationUpdate, kept_steps: Container[int]) -> None:
+    """Retract all that follows the last item of a kept step. The handler emits its own items again as it replays."""
+    if (stream := update.stream) is None:
+        return
+    if stream.purged:
+        update.stream = StreamState(stream.next, stream.index, settled=stream.next, kept_ms=stream.kept_ms)
+        return
+    rows = list(context.storage.scan(t.STREAMS, update.sub, stream.settled.to_bytes(8, "big")))
+    first = max((position + 1 for position, (_, row) in enumerate(rows) if row.step in kept_steps), default=0)
+    retracted = [(sub, row) for sub, row in rows[first:] if row.values]
+    if not retracted:
+        return
+    void = int.from_bytes(retracted[0][0], "big") + 1 - len(retracted[0][1].values)
+    for sub, _ in retracted:
+        context.storage.delete(t.STREAMS, update.sub, sub)
+    stream = replace(
+        stream,
+        bytes=stream.bytes - sum(size_of(row.values) for _, row in retracted),
+        handler_items=stream.handler_items - sum(len(row.values) for _, row in retracted if not row.step),
+        step_offsets=tuple((step, offset) for step, offset in stream.step_offsets if offset < void),
+    )
+    update.stream = _append(context, update, stream, EmittedItems(retracted[0][1].index, void=void))
+    context.actions.append(StreamGrew(update.id))
 
 
 def _drop_oldest(context: ApplyContext, update: InvocationUpdate, stream: StreamState) -> StreamState:

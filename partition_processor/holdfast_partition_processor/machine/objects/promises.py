@@ -85,6 +85,12 @@ def complete(
     return None
 
 
+def reopen(context: ApplyContext, update: InvocationUpdate, name: str) -> None:
+    """Make a promise pending again, because a reset has dropped the command that completed it."""
+    if is_completed(read(context, update, name)):
+        context.storage.delete(t.PROMISES, update.object, name.encode())
+
+
 def delete_all(context: ApplyContext, run: InvocationUpdate) -> None:
     """Delete the promises of a run that has ended. Handlers that wait for one fail, rather than wait for ever."""
     workflow, key = run.row.target.service, run.row.target.key or ""

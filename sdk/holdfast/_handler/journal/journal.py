@@ -135,6 +135,7 @@ class Journal:
         "provisional",
         "rules",
         "signals",
+        "undo_field",
         "urgent",
     )
 
@@ -185,6 +186,8 @@ class Journal:
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
         self._late_marker: tuple[str, int] | None = None  # its name and completion id; see `mark_later`
         self._passed_patches: list[str] | None = None  # see `take_passed_patches`
+        self.undo_field = b""
+        """Added to each new command, while a saga starts an undo."""
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
@@ -314,6 +317,8 @@ class Journal:
             place += mark
         if draws:
             place += draws
+        if self.undo_field:
+            place += self.undo_field
         position = self._position
         if not position:
             place += RULES_FIELD
@@ -405,9 +410,14 @@ class Journal:
             self.signals.record_taken(checkpoint)
         self.failure, self.owner = CheckpointTaken(checkpoint), 0
 
-    def skip_awakeables(self, count: int) -> None:
-        """Reserve the indexes of the awakeables created before the last checkpoint, which may still be completed."""
-        self._awakeables += count
+    def number_awakeables_from(self, count: int) -> None:
+        """Skip the indexes of the awakeables from before a checkpoint or a reset, which may still be completed."""
+        self._awakeables = SIGNAL_FIRST_AWAKEABLE + count
+
+    @property
+    def position(self) -> int:
+        """The number of commands that the handler has issued, including the markers that replay has passed."""
+        return self._position
 
     def patched(self, change: str) -> bool:
         """Return whether this invocation first reached this point with the changed code; see `Context.patched`.

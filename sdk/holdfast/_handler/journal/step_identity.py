@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import dis
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -71,7 +71,7 @@ def arguments_field(
     function: Callable[..., Any],
     args: tuple[Any, ...],
     kwargs: Mapping[str, Any],
-    references: set[bytes] | None,
+    references: Container[bytes] | None,
     passed: list[bytes] | None = None,
 ) -> bytes:
     """Return the encoded mark for a step without an identity; empty if it has no arguments.
@@ -98,7 +98,7 @@ def arguments_field(
     return _ARGUMENTS_PREFIX + crc32(content).to_bytes(4)
 
 
-def _unless_generated(references: set[bytes], passed: list[bytes] | None, found: re.Match[bytes]) -> bytes:
+def _unless_generated(references: Container[bytes], passed: list[bytes] | None, found: re.Match[bytes]) -> bytes:
     text = found[0]
     if (digits := text.replace(b"-", b"")) in references:
         if passed is not None:

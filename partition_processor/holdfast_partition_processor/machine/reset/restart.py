@@ -13,7 +13,8 @@ If the original was killed or cancelled, such a call is repeated under its recor
 running or has produced a result. After any other ending the callees continued, so a purged one may have had effects and
 is not called again.
 
-Later signals are not copied. State is not rolled back: the original's writes remain.
+Unlike a `reset`, it leaves the original as it is. Later signals are not copied.
+State is not rolled back: the original's writes remain.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
-from holdfast_partition_processor.machine.journal.notification import completion_key, key_of, signal_key
-from holdfast_partition_processor.machine.journal.validation import RULES
+from holdfast_partition_processor.machine.journal.notification import completion_key, signal_key
 from holdfast_partition_processor.machine.limits import holds
+from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
@@ -42,14 +43,14 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import Frame, Storage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType, is_notification
-from holdfast_proto.identifiers import seed_of
+from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
+from holdfast_proto.identifiers import encode_invocation_id, seed_of
 
 COPIED_ENTRIES_MAX = 10_000
 """Maximum number of entries that a restart copies. One command copies them all, which blocks the partition."""
 WORKFLOW_REFUSED = (
-    "a workflow runs once per key, so its handlers can't be restarted; purge its run, which also deletes its state "
-    "and promises, and then start it again"
+    "a workflow runs once per key, so its handlers can't be restarted; reset it, or purge its run, which also deletes "
+    "its state and promises, and then start it again"
 )
 _INDEX_0, _INDEX_1 = bytes(4), (1).to_bytes(4, "big")
 _WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED})
@@ -90,6 +91,8 @@ def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
 def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvocation) -> tuple[Outcome, str] | None:
     """Return the outcome and detail with which the restart is refused, or None if it is allowed."""
     row = old.row
+    if row.earlier_run_of:
+        return Outcome.SUPERSEDED, encode_invocation_id(row.earlier_run_of)
     if row.status is not Status.COMPLETED:
         return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
     if row.target.type in _WORKFLOW:
@@ -101,11 +104,11 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
         return Outcome.INVALID, f"keep_through is {command.keep_through}, the last entry before the result is {last}"
     if command.keep_through > COPIED_ENTRIES_MAX:
         return Outcome.INVALID, f"keep_through is {command.keep_through}, the limit is {COPIED_ENTRIES_MAX}"
-    dropped = large_reads.first_dropped(context, old) if command.keep_through else None
+    dropped = large_reads.first_dropped(context.storage, row) if command.keep_through else None
     if dropped is not None and dropped <= command.keep_through:
         what = f"entry {dropped} read a large state value, which is not retained after the invocation completes"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
-    deleted = list_reads.first_deleted(context, old, command.keep_through) if row.list_bytes else None
+    deleted = list_reads.first_deleted(context.storage, row, command.keep_through) if row.list_bytes else None
     if deleted is not None:
         what = f"entry {deleted} read items that have been removed from their list since"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
@@ -174,19 +177,8 @@ def _copy_entries(
     calls: Mapping[int, c.ResolvedCall],
 ) -> None:
     """Copy the journal entries after the input, and arrange for every copied command to get its result."""
-    open_commands: dict[int, Message] = {}  # The commands without a result, by completion id.
-    for _, frame in context.storage.scan(t.JOURNAL, old.sub, _INDEX_1, keep_through):
-        code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
-        if is_notification(code):
-            notification = pb.Notification.FromString(body)
-            new.notify(context, key_of(notification), code, body)
-            if notification.HasField("signal_name"):
-                new.count_signal(context)
-            open_commands.pop(notification.completion_id, None)
-            continue
-        new.append_command(context, code, body)
-        command = RULES[code].message.FromString(body)
-        open_commands.update((getattr(command, name), command) for name in RULES[code].completions)
+    kept = context.storage.scan(t.JOURNAL, old.sub, _INDEX_1, keep_through)
+    open_commands = append_entries(context, new, (frame for _, frame in kept))
     for number in _copy_later_results(context, old, new, open_commands):
         del open_commands[number]
     step_records.copy(context, old, new, open_commands)

@@ -1,0 +1,109 @@
+"""`holdfast invocations reset`. For one invocation it shows what is kept and what runs again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
+from holdfast_cluster.cli.common.output import advice, print_json, printable
+from holdfast_cluster.cli.common.selection import filter_of, filter_options
+from holdfast_cluster.cli.invocations import bulk_actions
+from holdfast_proto.invocation_filter import InvocationFilter
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2
+
+NAMES_SHOWN_MAX = 12
+
+
+@click.command(short_help="Run failed invocations again from a step.")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option(
+    "--from", "from_step", metavar="STEP",
+    help="The first step to run again: its name, or its entry as `describe` numbers them. Default: what has failed.",
+)  # fmt: skip
+@click.option(
+    "--on",
+    "where",
+    metavar="DEPLOYMENT",
+    help="The deployment to use: an id, latest (the default), or keep (the same).",
+)
+@click.option("--force", is_flag=True, help="Reset although Holdfast can't tell that it is safe; the refusal says why.")
+@click.option("--idempotency-key", metavar="KEY", help="With one ID: a second reset with this key changes nothing.")
+@filter_options
+@bulk_actions.job_options
+@yes_option
+@dry_run_option
+@client_options
+def reset(
+    ids: tuple[str, ...],
+    from_step: str | None,
+    where: str | None,
+    force: bool,
+    idempotency_key: str | None,
+    yes: bool,
+    address: str,
+    as_json: bool,
+    **filters: Any,
+) -> None:
+    """Run failed, killed, cancelled or paused invocations again from a step, keeping the results of earlier steps.
+
+    An invocation keeps its ID, its references, its signals and its calls, and the earlier run stays visible under
+    another ID. Give IDs or filters, which select failed invocations unless --status is given; with filters, the command
+    shows the count and asks for confirmation, unless --yes is given.
+
+    \b
+    Examples:
+      holdfast invocations reset inv_1... --dry-run
+      holdfast invocations reset inv_1... --from ship
+      holdfast invocations reset --service orders --since 1h --yes
+    """
+    fields: dict[str, Any] = {"from_step": from_step or "", "deployment": where or "", "force": force}
+    is_single = len(ids) == 1 and filter_of(filters) == InvocationFilter()
+    if not is_single or filters["detach"] or filters["rate"] is not None:
+        if idempotency_key is not None:
+            raise CommandFailed("--idempotency-key needs a single ID, without filters, --rate and --detach", USAGE)
+        bulk_actions.run(replace(bulk_actions.RESET, fields=fields), ids, filters, yes, address, as_json)
+        return
+    from holdfast_proto import admin_pb2
+
+    request = admin_pb2.ResetInvocationRequest(
+        id=ids[0], idempotency_key=idempotency_key, dry_run=is_dry_run(), **fields
+    )
+    with connect(address) as node:
+        response = node.rpc(node.admin.ResetInvocation, request)
+    if as_json:
+        print_json(document_of(response) | ({"dry_run": True} if request.dry_run else {}))
+    else:
+        _print(response, request.dry_run)
+
+
+def _print(response: admin_pb2.ResetInvocationResponse, dry_run: bool) -> None:
+    if not response.deployment_id:
+        click.echo(f"{response.invocation_id} was reset with this key before, from entry {response.from_entry}")
+        return
+    click.echo(f"{'would reset' if dry_run else 'reset'} {response.invocation_id} from entry {response.from_entry}")
+    references = "new from here on, because work was undone" if response.new_references else "as before"
+    lines = {
+        "kept": _names(response.kept),
+        "not kept": _names(response.repeated_steps),
+        "ctx.uuid()": references,
+        "deployment": response.deployment_id,
+        "earlier run": response.earlier_run_id,
+    }
+    for label, text in lines.items():
+        if text:
+            click.echo(printable(f"  {label:<12} {text}"))
+    for warning in response.warnings:
+        click.echo(advice(printable(warning)), err=True)
+
+
+def _names(names: Sequence[str]) -> str:
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (", ..." if len(names) > NAMES_SHOWN_MAX else "") or "nothing"

@@ -1,0 +1,33 @@
+// The dialog that resets one invocation. Its preview is the node's own dry run.
+import { h } from "./dom.js";
+import * as api from "./api.js";
+import { commandLine, formDialog, previewList, warning } from "./forms.js";
+import { richText } from "./parts.js";
+
+const names = steps => steps.join(", ") || "nothing";
+
+/** `lane` is the line of the timeline to start from; without it, the node chooses. Resolves to the response, or null. */
+export function resetDialog(row, choice, lane) {
+	const idempotency_key = api.randomKey(),
+		from_step = lane ? String(lane.index) : "";
+	return formDialog({
+		title: lane ? `Reset from ${lane.name || "here"}?` : `Reset ${row.target}?`,
+		explanation: "It runs again under the same id, and keeps the results of earlier steps. This run stays visible as an earlier run.",
+		fields: [...choice.fields, { name: "force", type: "checkbox", label: "Force", hint: "Reset although Holdfast can't tell that it is safe." }],
+		async preview({ deployment, force }) {
+			const plan = await api.reset(row.id, { from_step, deployment, force, dry_run: true });
+			return [
+				previewList([
+					["Kept", names(plan.kept)],
+					["Not kept", names(plan.repeated_steps)]
+				]),
+				plan.new_references && h("p", "Work was undone, so ctx.uuid() gives new values from here on."),
+				plan.warnings.map(text => warning(richText(text))),
+				choice.advice?.(deployment)
+			];
+		},
+		confirm: "Reset",
+		command: ({ deployment, force }) => commandLine("invocations", "reset", row.id, from_step && ["--from", from_step], deployment && ["--on", deployment], force && "--force"),
+		submit: ({ deployment, force }) => api.reset(row.id, { from_step, deployment, force, idempotency_key })
+	});
+}

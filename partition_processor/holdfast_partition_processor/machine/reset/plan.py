@@ -1,0 +1,286 @@
+"""Decides where a reset cuts the journal, and whether that is safe. It changes nothing.
+
+A reset that is certain to be wrong is refused: one that keeps work which a saga has undone. One that may be wrong has
+*doubts*, which only an operator can resolve, with ``force``.
+
+Work that is run again keeps its references, so that a provider recognizes what it has done already. If that work was
+undone, the provider must not recognize it, and the reset *renews* the references.
+
+The leader plans in order to answer, and `apply` plans again. So a change to a decision needs a new format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from holdfast_partition_processor.machine.invocation import failure_handler, lifecycle
+from holdfast_partition_processor.machine.journal import large_reads, list_reads
+from holdfast_partition_processor.machine.journal.notification import completion_key
+from holdfast_partition_processor.machine.limits import holds
+from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
+from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.identifiers import encode_invocation_id
+
+RESETS_MAX = 100
+"""The most resets of one invocation, since its row and each of its attempts carry them all."""
+_RETRIED = frozenset({M.RUN, M.CALL, M.ATTACH_INVOCATION})
+_NAMES_SHOWN_MAX = 20
+
+
+class ResetRefused(Exception):
+    """A reset is not possible. The fields are those of a `Reply`."""
+
+    def __init__(self, outcome: Outcome, detail: str = "") -> None:
+        super().__init__(detail)
+        self.outcome = outcome
+        self.detail = detail
+
+
+@dataclass(frozen=True)
+class ResetPlan:
+    run: RecordedRun
+    cut: int
+    """The index of the first entry that is not kept."""
+    reopened: frozenset[Entry]
+    """The kept commands that get a new result, or their first."""
+    renews: bool
+    state: StatePlan
+    doubts: tuple[str, ...]
+
+    @property
+    def kept_steps(self) -> list[Entry]:
+        return [each for each in self.run.steps if each.index < self.cut and each not in self.reopened]
+
+    @property
+    def repeated_steps(self) -> list[Entry]:
+        return [each for each in self.run.steps if each.index >= self.cut or each in self.reopened]
+
+    def check(self, force: bool) -> None:
+        """Raise ResetRefused if there are doubts that the operator has not overruled."""
+        if self.doubts and not force:
+            reasons = "; and ".join(self.doubts)
+            problem = f"a reset from entry {self.cut} may be unsafe: {reasons}. Check that, and then pass force"
+            raise ResetRefused(Outcome.CONFLICT, problem)
+
+
+def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int) -> ResetPlan:
+    """``from_step`` is as in `ResetInvocation`. Raises ResetRefused."""
+    _check_row(row)
+    run = read_run(storage, row)
+    cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
+    if (held := holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
+        what = f"entry {held[0]} took a permit of the limit {held[1]}, which a new run does not have"
+        raise ResetRefused(Outcome.CONFLICT, f"{what}; reset it from that entry or an earlier one")
+    check_keeps_nothing_undone(run, cut)
+    _check_values_are_stored(storage, row, cut)
+    reopened = frozenset(_reopened(run, cut, chosen))
+    undos = run.undos_dropped_at(cut)
+    trigger, cleanup = _cleanup(run, cut)
+    reporter = None if row.flow is None or row.failure is None else row.flow.on_failure
+    repeated = [each for each in run.steps if each.index >= cut or each in reopened]
+    done_before = [each for each in run.steps if each.index < trigger and run.has_succeeded(each)]
+    if undos:  # A saga's work counts as undone in any case.
+        start = min(run.index_after(each.issued_at.undo.block_after) for each in undos)
+        done_before = [each for each in done_before if each.index < start]
+    repeats_done = [each for each in done_before if each.index >= cut]
+    renews = bool(undos) or (bool(repeats_done) and (bool(cleanup) or reporter is not None))
+    state = plan_state(storage, run, cut, now_ms)
+    doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
+    if renews and repeats_done:
+        doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
+    elif repeats_done and not from_step:
+        doubts.append(f"{listed(repeats_done)} would run again, because it ran under a permit that must be taken again")
+    if done_before and cleanup:
+        doubts.append(f"it went on to run {listed(cleanup)}, which may have undone {listed(done_before)}")
+    if done_before and reporter is not None:
+        report = encode_invocation_id(failure_handler.callee_id(row, reporter))
+        doubts.append(f"its failure handler {reporter.handler} ({report}) may have undone {listed(done_before)}")
+    if row.status is Status.COMPLETED and row.failure is None:
+        doubts.append("it has succeeded")
+    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts))
+
+
+def read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
+    """Raises ResetRefused."""
+    try:
+        return RecordedRun(storage, row)
+    except DecodeError as error:
+        raise ResetRefused(Outcome.INVALID, f"its journal can't be decoded: {error}") from None
+
+
+def _check_row(row: Invocation) -> None:
+    if row.earlier_run_of:
+        raise ResetRefused(Outcome.SUPERSEDED, encode_invocation_id(row.earlier_run_of))
+    if row.status not in (Status.COMPLETED, Status.PAUSED):
+        raise ResetRefused(Outcome.UNDER_WAY if row.has_started else Outcome.NOT_STARTED)
+    if row.journal_purged:
+        raise ResetRefused(Outcome.GONE)
+    if row.object_purged:
+        problem = "its state and promises were deleted when its workflow_retention ended; start a new run of its key"
+        raise ResetRefused(Outcome.CONFLICT, problem)
+    if row.journal_length > ENTRIES_MAX:
+        problem = f"its journal has {row.journal_length:,} entries, the limit for a reset is {ENTRIES_MAX:,}"
+        raise ResetRefused(Outcome.CONFLICT, problem)
+    if len(row.resets) >= RESETS_MAX:
+        raise ResetRefused(Outcome.CONFLICT, f"it has been reset {RESETS_MAX} times, which is the limit")
+
+
+# ------------------------------------------------------------ where to cut
+
+
+def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
+    """Return the cut, and the step if it was given by name."""
+    if from_step.isascii() and from_step.isdigit() and len(from_step) < 12:
+        if int(from_step) > run.end:
+            raise ResetRefused(Outcome.INVALID, f"there is no entry {from_step}; choose one from 1 to {run.end}")
+        return max(int(from_step), 1), None
+    named = [each for each in run.commands if each.name == from_step]
+    named = named or [each for each in run.steps if each.code != M.RUN and each.message.handler_name == from_step]
+    if not named:
+        since = " since its last checkpoint" if run.row.checkpoints else ""
+        steps = listed(run.steps, _NAMES_SHOWN_MAX) or "none"
+        raise ResetRefused(Outcome.INVALID, f"it has no step {from_step[:80]!r}; its steps{since} are: {steps}")
+    if len(named) > 1:
+        problem = f"{len(named):,} steps have that name: {listed(named, _NAMES_SHOWN_MAX)}; give the entry's number"
+        raise ResetRefused(Outcome.INVALID, problem)
+    step = named[0]
+    return (_cut_for_step(run, step) if step.code == M.RUN else step.index), step
+
+
+def _cut_for_step(run: RecordedRun, step: Entry) -> int:
+    """Cut at a step's command, so that the code may change it. If others began while it ran, keep them all."""
+    result = run.result_of(step)
+    ended = run.end if result is None else min(result.index, run.end)
+    return step.index if run.commands_before(ended) == step.number else ended
+
+
+def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
+    """Return the cut that repeats as little as possible: what failed, and what was undone because of that.
+
+    A block that holds a permit is entered again."""
+    cause = _cause_of_failure(run)
+    if cause is None:
+        has_raised = run.row.output_index and run.row.failure is not None
+        cut = run.start_of_undone(run.undos[-1]) if run.undos and has_raised else run.end
+    elif cause.code == M.RUN_COMPLETION:
+        cut = _cut_for_step(run, run.command_of[cause.message.completion_id])
+    else:
+        cut = min(cause.index, run.end)
+    while True:
+        held = holds.first_unreleased(storage, t.sortable_id(run.row.id), cut - 1)
+        start = min([cut if held is None else held[0], *map(run.start_of_undone, run.undos_dropped_at(cut))])
+        if start == cut:
+            return cut
+        cut = start
+
+
+def _cause_of_failure(run: RecordedRun) -> Entry | None:
+    """Return the failed result or the cancellation that has ended the run, as far as its journal tells."""
+    cancellation = next((each for each in run.entries if each.is_cancellation), None)
+    cancelled = run.cancelled_callees(run.end)
+    failures = [
+        each
+        for each in run.entries[: run.end - 1 if cancellation is None else cancellation.index]
+        if each.is_failure
+        and (command := run.command_of.get(each.message.completion_id)) is not None
+        and command.code in _RETRIED
+        and not (command.code == M.CALL and run.callee_of(command) in cancelled)
+    ]
+    ending = run.row.failure
+    if ending is None or ending == lifecycle.KILLED:
+        return cancellation if ending is not None else None
+    raised = [each for each in failures if each.message.failure.message in ending.message]
+    if cancellation is not None and (ending.code == lifecycle.CANCELLED.code or run.row.stop is not None or not raised):
+        return cancellation
+    return (raised or failures)[-1] if failures and run.row.output_index else None
+
+
+def _reopened(run: RecordedRun, cut: int, chosen: Entry | None) -> Iterator[Entry]:
+    cancelled = run.cancelled_callees(cut)
+    for command in run.commands[: run.commands_before(cut)]:
+        if not hasattr(command.message, "result_completion_id"):
+            continue
+        result = run.result_of(command)
+        is_retried = command.code in _RETRIED and not (command.code == M.CALL and run.callee_of(command) in cancelled)
+        if result is None or (is_retried and result.index >= cut and (result.is_failure or command is chosen)):
+            yield command
+
+
+# ------------------------------------------------------------ refusals and doubts
+
+
+def check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
+    """Raise ResetRefused if the entries before ``cut`` claim work, or hold a reference, that a saga has undone."""
+    undos = run.undos_dropped_at(cut)
+    start = min(map(run.start_of_undone, undos), default=cut)
+    if start < cut:
+        kept = [each for each in run.steps if start <= each.index < cut]
+        what = f"{listed(kept)} would be kept" if kept else "the reference that it used would be kept"
+        advice = f"run it again from entry {start} or earlier"
+        raise ResetRefused(Outcome.CONFLICT, f"a saga was undone by {listed(undos)}, but {what}; {advice}")
+
+
+def _check_values_are_stored(storage: t.Storage, row: Invocation, cut: int) -> None:
+    if row.status is not Status.COMPLETED or cut == 1:
+        return
+    if (index := large_reads.first_dropped(storage, row)) is not None and index < cut:
+        what = "a large state value, which is not retained after the invocation completes"
+    elif row.list_bytes and (index := list_reads.first_deleted(storage, row, cut - 1)) is not None:
+        what = "items that have been removed from their list since"
+    else:
+        return
+    raise ResetRefused(Outcome.CONFLICT, f"entry {index} read {what}; reset it from that entry or an earlier one")
+
+
+def _cleanup(run: RecordedRun, cut: int) -> tuple[int, list[Entry]]:
+    """Return the index of the first dropped failure, and the steps after it, other than a saga's undos.
+
+    The handler may have run those to undo its work. One that fails without a failed step has decided that from some
+    result, so everything after the first step that is run again counts."""
+    dropped = run.entries[cut - 1 : run.end - 1]
+    trigger = next((each.index for each in dropped if each.is_failure or each.is_cancellation), None)
+    if trigger is None and run.undos_dropped_at(cut):
+        trigger = run.undos_dropped_at(cut)[0].index
+    if trigger is None and run.row.output_index and run.row.failure is not None:
+        trigger = next((each.index + 1 for each in run.steps if each.index >= cut), None)
+    if trigger is None:
+        return run.end, []
+    return trigger, [each for each in run.steps if each.index >= trigger and not each.issued_at.HasField("undo")]
+
+
+def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
+    last_undos = {each.issued_at.undo.began_after: each for each in undos}.values()
+    unfinished = [each for each in undos if not run.has_succeeded(each)]
+    if unfinished or any(each.issued_at.undo.left for each in last_undos):
+        where = f" at {listed(unfinished)}" if unfinished else ""
+        yield f"the undoing of a saga has not finished{where}, so its work may be done twice"
+    if unknown := [each for each in undos if not each.issued_at.undo.HasField("drawn_after")]:
+        yield (
+            f"{listed(unknown)} got no ctx.uuid() that a reset can renew, so a provider may take the repeated work for "
+            "a duplicate of what was undone (ctx.id, ctx.key and the input stay the same)"
+        )
+
+
+def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry]) -> Iterator[str]:
+    def has_begun(step: Entry) -> bool:
+        if run.result_of(step) is not None:
+            return step.issued_at.at_most_once
+        key = completion_key(step.message.result_completion_id)
+        record = storage.get(t.STEP_RECORDS, t.sortable_id(run.row.id), key)
+        return record is not None and record.start_token != 0
+
+    def is_unknown(step: Entry) -> bool:
+        result = run.result_of(step)
+        metadata = () if result is None else result.message.failure.metadata
+        return any((each.key, each.value) == ("outcome", "unknown") for each in metadata)
+
+    if begun := [each for each in repeated if each.code == M.RUN and (has_begun(each) or is_unknown(each))]:
+        yield f"{listed(begun)} may run at most once, and would run again"

@@ -1,0 +1,132 @@
+"""An invocation's journal, decoded: its commands with their results, its failures, and the sagas that it has undone."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from holdfast_partition_processor.machine.journal.validation import RULES
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
+from holdfast_proto.framing import MessageType as M
+
+CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
+_WITH_EFFECT = CALLS | {M.RUN}
+NAME_CHARACTERS_MAX = 100
+
+
+@dataclass(frozen=True, eq=False)
+class Entry:
+    """A command or a notification."""
+
+    index: int
+    number: int
+    """The number of commands up to here, including this one and not counting the input."""
+    code: int
+    frame: t.Frame
+    message: Any
+
+    @property
+    def body(self) -> bytes:
+        return self.frame.raw[HEADER_BYTES:]
+
+    @property
+    def is_command(self) -> bool:
+        return not is_notification(self.code)
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.code == M.SIGNAL and self.message.signal_id == SIGNAL_CANCEL
+
+    @property
+    def is_failure(self) -> bool:
+        return not self.is_command and self.message.HasField("failure")
+
+    @property
+    def name(self) -> str:
+        """What operators call a command; empty if it has no name."""
+        if self.code in CALLS:
+            return f"{self.message.service_name}/{self.message.handler_name}"
+        return self.message.name if self.code in (M.RUN, M.SLEEP) else ""
+
+    @cached_property
+    def issued_at(self) -> pb.IssuedAt:
+        """What Holdfast's SDK has added to a command."""
+        return pb.IssuedAt.FromString(self.body)
+
+    def __str__(self) -> str:
+        return f"{self.name[:NAME_CHARACTERS_MAX]} (entry {self.index})" if self.name else f"entry {self.index}"
+
+
+class RecordedRun:
+    """The entries between an invocation's input and its output. Raises DecodeError if an app has sent invalid marks."""
+
+    def __init__(self, storage: t.TableReader, row: Invocation) -> None:
+        self.row = row
+        self.end = row.output_index or row.journal_length
+        """The index after the last entry that can be kept."""
+        self.entries: list[Entry] = []
+        self.commands: list[Entry] = []
+        self.command_of: dict[int, Entry] = {}
+        """By completion id."""
+        self._completions: dict[int, Entry] = {}
+        for index, (_, frame) in enumerate(storage.scan(t.JOURNAL, t.sortable_id(row.id), t.number_key(1)), 1):
+            code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
+            if is_notification(code):
+                entry = Entry(index, len(self.commands), code, frame, pb.Notification.FromString(body))
+                if entry.message.HasField("completion_id"):
+                    self._completions[entry.message.completion_id] = entry
+            else:
+                entry = Entry(index, len(self.commands) + 1, code, frame, RULES[code].message.FromString(body))
+                self.commands.append(entry)
+                self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
+            self.entries.append(entry)
+        self.steps = [each for each in self.commands if each.code in _WITH_EFFECT]
+        """The commands that act on the world: steps, calls and sends."""
+        self.undos = [each for each in self.steps if each.issued_at.HasField("undo")]
+
+    def result_of(self, command: Entry) -> Entry | None:
+        return self._completions.get(getattr(command.message, "result_completion_id", -1))
+
+    def callee_of(self, call: Entry) -> str:
+        found = self._completions.get(call.message.invocation_id_notification_idx)
+        return "" if found is None else str(found.message.invocation_id)
+
+    def has_succeeded(self, step: Entry) -> bool:
+        result = self.result_of(step)
+        return step.code == M.ONE_WAY_CALL or (result is not None and not result.is_failure)
+
+    def index_after(self, commands: int) -> int:
+        """Return the index of the command that follows this many."""
+        return min(self.commands[commands].index, self.end) if commands < len(self.commands) else self.end
+
+    def commands_before(self, index: int) -> int:
+        return self.entries[index - 2].number if index > 1 else 0
+
+    def cancelled_callees(self, before: int) -> set[str]:
+        """Return the invocations that the handler has cancelled before that index."""
+        sent = (each.message for each in self.commands if each.code == M.SEND_SIGNAL and each.index < before)
+        return {each.target_invocation_id for each in sent if each.idx == SIGNAL_CANCEL}
+
+    def undos_dropped_at(self, index: int) -> list[Entry]:
+        """Return the undos of the sagas whose failure is forgotten if the journal is cut before ``index``.
+
+        A cut at a saga's first undo, or later, lets the saga go on undoing."""
+        first_undo: dict[int, int] = {}
+        for each in self.undos:
+            first_undo.setdefault(each.issued_at.undo.began_after, each.index)
+        return [each for each in self.undos if first_undo[each.issued_at.undo.began_after] > index]
+
+    def start_of_undone(self, undo: Entry) -> int:
+        """Return the index from which the work of this undo is done again, with a new reference if it has one."""
+        mark = undo.issued_at.undo
+        return self.index_after(min(mark.block_after, mark.drawn_after if mark.HasField("drawn_after") else 2**32))
+
+
+def listed(entries: list[Entry], shown_max: int = 5) -> str:
+    """Name the first few entries, for a message."""
+    rest = f" and {len(entries) - shown_max:,} more" if len(entries) > shown_max else ""
+    return ", ".join(map(str, entries[:shown_max])) + rest

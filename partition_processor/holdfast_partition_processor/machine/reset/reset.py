@@ -1,0 +1,287 @@
+"""Reset: a completed or paused invocation runs again under its own id, from an entry of its journal.
+
+::
+
+    before   | Input | charge | done | call | ship | signal | ship failed | call done | Output |
+                                            ^ cut
+    after    | Input | charge | done | call | signal | call done |      and the handler continues from there
+
+The id stays, so ``ctx.id``, the workflow key, the idempotency key and the ids of awakeables still lead to it. The new
+run keeps the entries before the cut, and of the later ones the signals and the results of kept commands. It is a new
+incarnation with a new creation time, so its deadline counts from the reset. `plan` chooses the cut and refuses what is
+unsafe, and `earlier_runs` keeps the old run visible.
+
+A kept call without a result gets that of its callee. If the callee has failed, as when it was killed or cancelled with
+its caller, it is reset too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import waits
+from holdfast_partition_processor.machine.invocation import checkpoint, left_calls, lifecycle, references, retention
+from holdfast_partition_processor.machine.invocation.attributes import add_to_index, remove_from_index
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal import commands, list_reads, step_records, streams
+from holdfast_partition_processor.machine.limits import hold_release
+from holdfast_partition_processor.machine.objects import locks, promises
+from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
+from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.reset.journal_copy import append_entries
+from holdfast_partition_processor.machine.reset.plan import ResetPlan, ResetRefused, plan_reset
+from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged
+from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
+from holdfast_partition_processor.model.scope import within
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id, seed_of
+
+_INDEX_0 = t.number_key(0)
+
+
+def apply_reset(context: ApplyContext, command: c.ResetInvocation) -> None:
+    old = load(context, command.id)
+    if old is None:
+        context.reply(command.request, Outcome.NOT_FOUND)
+    elif repeated_reset(old.row, command.key) is not None:
+        context.reply(command.request, Outcome.DONE)
+    elif old.row.incarnation != command.incarnation:
+        context.reply(command.request, Outcome.CONFLICT, "another run of it has begun meanwhile")
+    else:
+        try:
+            plan = plan_reset(context.storage, old.row, command.from_step, context.now_ms)
+            plan.check(command.force)
+        except ResetRefused as refused:
+            context.reply(command.request, refused.outcome, refused.detail)
+            return
+        _reset(context, old, plan, command.deployment, command.key)
+        context.reply(command.request, Outcome.DONE)
+
+
+def repeated_reset(row: Invocation, key: bytes) -> Reset | None:
+    """Return the reset that a request with this key has made before."""
+    return next((each for each in row.resets if each.key == key), None) if key else None
+
+
+def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
+    callee, sink = load(context, command.id), command.sink
+    if callee is None:
+        if sink is not None:
+            problem = f"the result of {encode_invocation_id(command.id)} is no longer retained; reset from its call"
+            context.respond(sink, None, c.Failure(404, problem))
+        return
+    failure = callee.row.failure
+    if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == lifecycle.KILLED):
+        try:
+            plan = plan_reset(context.storage, callee.row, "", context.now_ms)
+            plan.check(force=False)
+        except ResetRefused as refused:
+            if sink is not None:
+                why = refused.detail or "its journal is no longer retained"
+                problem = f"{failure.message}; {encode_invocation_id(command.id)} was not reset with its caller: {why}"
+                context.respond(sink, None, replace(failure, message=problem))
+            return
+        _reset(context, callee, plan, deployment="", key=b"")
+    if sink is not None:
+        context.send(c.Attach(command.id, sink, wait=True))
+
+
+def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deployment: str, key: bytes) -> None:
+    storage, row = context.storage, old.row
+    is_paused = row.status is Status.PAUSED
+    input_frame = storage.get(t.JOURNAL, old.sub, _INDEX_0)
+    assert input_frame is not None, "a journal that is not purged has its input"
+    carried = checkpoint.recent_signal_ids(context, old) + left_calls.open_rows(context, old)
+    large_reads = [each for each in storage.scan(t.LARGE_READS, old.sub) if each[1] < plan.cut]
+    progress = list(storage.scan(t.STEP_RECORDS, old.sub))
+    earlier = earlier_runs.keep(context, row)
+    _end_old_run(context, old)
+    _roll_back(context, old, plan)
+    _cancel_dropped_calls(context, plan)
+
+    record = Reset(
+        earlier_run=earlier,
+        at_ms=context.now_ms,
+        entry=plan.cut,
+        commands=plan.run.commands_before(plan.cut),
+        checkpoints=row.checkpoints,
+        awakeables=references.next_awakeables(row),
+        renews=plan.renews,
+        key=key,
+    )
+    storage.put_invocation(old.sub, _new_row(context, row, record, deployment))
+    new = load(context, row.id)
+    assert new is not None, "its row was just stored"
+    add_to_index(context, new.row)
+    storage.put(t.JOURNAL, new.sub, _INDEX_0, t.Frame(input_frame.raw, context.now_ms))
+    new.journal_bytes = len(input_frame.raw)
+    open_commands = append_entries(context, new, (each.frame for each in _kept_entries(plan)))
+    for sub, value in carried:
+        storage.put(t.COMPLETED_COMMANDS, new.sub, sub, value)
+    for sub, index in large_reads:
+        storage.put(t.LARGE_READS, new.sub, sub, index)
+    step_records.keep_progress(context, new, progress, open_commands)
+    if row.list_bytes:
+        list_reads.pin_copied(context, new)
+    streams.rewind_for_reset(context, new, {each.message.result_completion_id for each in _finished_steps(plan)})
+    _await_results(context, new, plan)
+    if row.awaits_events:
+        waits.register_copied(context, row, new)
+
+    context.actions.append(StallChanged(new.row))  # Report the new run to the leader.
+    lifecycle.set_deadline(context, new.row)
+    if new.row.execute_at_ms:
+        new.save(context, Status.SCHEDULED)
+        context.set_timer(new.row.execute_at_ms, t.timer(t.TimerKind.START, new.id))
+    elif is_paused:  # It has kept its object.
+        lifecycle.start_attempt(context, new)
+    else:
+        lifecycle.admit(context, new)
+
+
+def _end_old_run(context: ApplyContext, old: InvocationUpdate) -> None:
+    """Delete the journal and the timers of the run. Its state, promises, stream and log lines stay."""
+    row = old.row
+    if row.status is Status.PAUSED:
+        if row.is_under_holds:
+            hold_release.await_detached_steps(context, old)
+        if row.holds:
+            hold_release.end_all(context, old)
+        if row.awaits_events:
+            waits.withdraw_all(context, old)
+        if row.may_have_detached_steps:
+            context.actions.append(DetachedStepsKilled(row))
+        if row.deadline_at_ms:
+            context.drop_timer(row.deadline_at_ms, t.timer(t.TimerKind.DEADLINE, row.id))
+        lifecycle.drop_pending(context, old)
+        if row.list_bytes:
+            list_reads.release(context, old)
+        if row.target.type is c.HandlerType.EXCLUSIVE:
+            locks.interrupt(context, old.object)
+        context.actions.append(StallChanged(replace(row, status=Status.COMPLETED)))
+    else:
+        retention.drop_timers(context, row)
+    if row.attributes:
+        remove_from_index(context, row)
+    if retention.may_be_called_again(row):
+        references.count_run(context, row.id)
+    for table in (t.JOURNAL, t.COMPLETED_COMMANDS, t.OUTPUT, t.EVENTS, t.LARGE_READS, t.STEP_RECORDS):
+        context.storage.delete_group(table, old.sub)
+
+
+def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: str) -> Invocation:
+    is_delayed = not row.has_started and row.execute_at_ms > context.now_ms
+    new = Invocation(
+        id=row.id,
+        target=row.target,
+        status=Status.SCHEDULED,
+        created_ms=context.now_ms,
+        modified_ms=context.now_ms,
+        by=row.by,
+        by_id=row.by_id,
+        sinks=row.sinks,
+        idempotency_key=row.idempotency_key,
+        execute_at_ms=row.execute_at_ms if is_delayed else 0,
+        completion_retention_ms=row.completion_retention_ms,
+        journal_retention_ms=row.journal_retention_ms,
+        attempt=row.attempt,  # It has started, so a cancellation must reach its handler.
+        journal_length=1,
+        commands=1,
+        last_progress_ms=context.now_ms,
+        deployment=deployment,
+        incarnation=context.index,
+        completed_max=0,
+        random_seed=row.random_seed or seed_of(row.id),
+        awakeables=row.awakeables,
+        checkpoints=row.checkpoints,
+        protocol=row.protocol if record.commands else 0,
+        attributes=row.attributes,
+        logged=row.logged,
+        stream=row.stream,
+        flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
+        input_digest=row.input_digest,
+        resets=(*row.resets, record),
+    )
+    return references.after_reset(row, new)
+
+
+def _kept_entries(plan: ResetPlan) -> Iterator[Entry]:
+    run = plan.run
+    yield from run.entries[: plan.cut - 1]
+    for entry in run.entries[plan.cut - 1 :]:
+        if entry.code == M.SIGNAL:
+            if not entry.is_cancellation:
+                yield entry
+        elif not entry.is_command:
+            command = run.command_of.get(entry.message.completion_id)
+            if command is None or command.index >= plan.cut:
+                continue
+            if not (command in plan.reopened and entry is run.result_of(command)):
+                yield entry
+
+
+def _finished_steps(plan: ResetPlan) -> Iterator[Entry]:
+    return (each for each in plan.kept_steps if each.code == M.RUN)
+
+
+def _roll_back(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan) -> None:
+    """Take back what the dropped commands have done to the state and the promises."""
+    for name, value in plan.state.restored.items():
+        if value.content is None or 0 < value.until_ms <= context.now_ms:
+            context.storage.delete(t.STATE, old.object, name)
+        elif value.until_ms:
+            store_with_ttl(context, old.object, name, value.content, value.until_ms - context.now_ms)
+        else:
+            context.storage.put(t.STATE, old.object, name, value.content)
+    for command in plan.run.commands:
+        if command.index >= plan.cut and command.code == M.COMPLETE_PROMISE and plan.run.has_succeeded(command):
+            promises.reopen(context, old, command.message.key)
+
+
+def _cancel_dropped_calls(context: ApplyContext, plan: ResetPlan) -> None:
+    """Cancel the dropped calls that still run and the dropped sends that are not due, since they will be made again.
+
+    A call with an idempotency key, or of a workflow, finds its callee again instead."""
+    run = plan.run
+    cancelled = run.cancelled_callees(run.end)
+    for call in run.steps:
+        message = call.message
+        if call.index < plan.cut or call.code not in CALLS or message.HasField("idempotency_key"):
+            continue
+        is_open = run.result_of(call) is None if call.code == M.CALL else message.invoke_time > context.now_ms
+        if is_open and (callee := run.callee_of(call)) and callee not in cancelled:
+            callee_id = decode_invocation_id(callee)
+            if callee_id != workflow_id(message.service_name, within(message.scope, message.key)):
+                context.send(c.Cancel(callee_id))
+
+
+def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:
+    """Arrange for the reopened commands to get their results. The handler itself runs a step again."""
+    run = plan.run
+    cancelled = run.cancelled_callees(plan.cut)
+    for command in run.commands[: run.commands_before(plan.cut)]:
+        if command.code == M.ONE_WAY_CALL and run.row.failure == lifecycle.KILLED:
+            context.send(c.ResetCallee(decode_invocation_id(run.callee_of(command)), new.id))
+        elif command not in plan.reopened or command.code == M.RUN:
+            continue
+        elif command.code == M.CALL:
+            callee, number = run.callee_of(command), command.message.result_completion_id
+            sink = c.ResponseSink(new.id, number, M.CALL_COMPLETION, new.row.incarnation)
+            if callee in cancelled:
+                context.send(c.Attach(decode_invocation_id(callee), sink, wait=True))
+            else:
+                context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink))
+        elif command.code in _AWAITED_AGAIN:
+            effect = commands.COMMAND_EFFECTS[command.code]
+            assert effect is not None
+            effect(context, new, command.message)
+
+
+_AWAITED_AGAIN = frozenset({M.SLEEP, M.GET_PROMISE, M.ATTACH_INVOCATION, M.GET_INVOCATION_OUTPUT})

@@ -37,6 +37,8 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.ATTACH_INVOCATION: pb.AttachInvocationCommandMessage,
     M.GET_INVOCATION_OUTPUT: pb.GetInvocationOutputCommandMessage,
     M.COMPLETE_AWAKEABLE: pb.CompleteAwakeableCommandMessage,
+    M.ANSWER_UPDATE: pb.AnswerUpdateCommandMessage,
+    M.SIGNAL_WORKFLOW: pb.SignalWorkflowCommandMessage,
     M.SET_ATTRIBUTES: pb.SetAttributesCommandMessage,
     M.APPEND_LIST: pb.AppendListCommandMessage,
     M.TRIM_LIST: pb.TrimListCommandMessage,

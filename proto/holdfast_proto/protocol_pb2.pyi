@@ -1603,6 +1603,129 @@ class ReleasePermitCommandMessage(_message.Message):
 Global___ReleasePermitCommandMessage: _TypeAlias = ReleasePermitCommandMessage  # noqa: Y015
 
 @_typing.final
+class AnswerUpdateCommandMessage(_message.Message):
+    """Ends an update that the journal of a workflow's run has received; see UpdateRequest.
+    0x7F10
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPDATE_ID_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    PLAINTEXT_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    update_id: _builtins.bytes
+    rejected: _builtins.bool
+    """the run has refused the update before applying any of it"""
+    plaintext: _builtins.bool
+    """the update's caller has no codec, so the value is not encoded"""
+    name: _builtins.str
+    """the update's handler"""
+    @_builtins.property
+    def value(self) -> Global___Value: ...
+    @_builtins.property
+    def failure(self) -> Global___Failure: ...
+    def __init__(
+        self,
+        *,
+        update_id: _builtins.bytes = ...,
+        rejected: _builtins.bool = ...,
+        plaintext: _builtins.bool = ...,
+        value: Global___Value | None = ...,
+        failure: Global___Failure | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "name", b"name", "plaintext", b"plaintext", "rejected", b"rejected", "result", b"result", "update_id", b"update_id", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["value", "failure"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___AnswerUpdateCommandMessage: _TypeAlias = AnswerUpdateCommandMessage  # noqa: Y015
+
+@_typing.final
+class SignalWorkflowCommandMessage(_message.Message):
+    """Sends a named signal to the run of a workflow key.
+    0x7F11, completed by 0xFB11 (void or failure)
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_NAME_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    service_name: _builtins.str
+    key: _builtins.str
+    result_completion_id: _builtins.int
+    name: _builtins.str
+    """the signal's"""
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]:
+        """for the run, if x-holdfast-start is among them"""
+
+    @_builtins.property
+    def value(self) -> Global___Value: ...
+    @_builtins.property
+    def failure(self) -> Global___Failure: ...
+    def __init__(
+        self,
+        *,
+        service_name: _builtins.str = ...,
+        key: _builtins.str = ...,
+        headers: _abc.Iterable[Global___Header] | None = ...,
+        value: Global___Value | None = ...,
+        failure: Global___Failure | None = ...,
+        result_completion_id: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "headers", b"headers", "key", b"key", "name", b"name", "result", b"result", "result_completion_id", b"result_completion_id", "service_name", b"service_name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["value", "failure"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___SignalWorkflowCommandMessage: _TypeAlias = SignalWorkflowCommandMessage  # noqa: Y015
+
+@_typing.final
+class UpdateRequest(_message.Message):
+    """Marks a signal as an update, whose input is the signal's value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    id: _builtins.bytes
+    """the update's own invocation"""
+    handler: _builtins.str
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.bytes = ...,
+        handler: _builtins.str = ...,
+        headers: _abc.Iterable[Global___Header] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "headers", b"headers", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateRequest: _TypeAlias = UpdateRequest  # noqa: Y015
+
+@_typing.final
 class ListRange(_message.Message):
     """The result of ReadList. The items are not in the journal: they precede it in ListItems frames, see endpoint.proto."""
 
@@ -1922,6 +2045,7 @@ class Notification(_message.Message):
     PERMIT_INDEX_FIELD_NUMBER: _builtins.int
     DROPPED_BYTES_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
@@ -1944,6 +2068,10 @@ class Notification(_message.Message):
     def list_range(self) -> Global___ListRange:
         """Holdfast extension"""
 
+    @_builtins.property
+    def update(self) -> Global___UpdateRequest:
+        """Holdfast extension"""
+
     def __init__(
         self,
         *,
@@ -1959,10 +2087,11 @@ class Notification(_message.Message):
         permit_index: _builtins.int = ...,
         dropped_bytes: _builtins.int = ...,
         details: _builtins.bytes = ...,
+        update: Global___UpdateRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["completion_id", "signal_id", "signal_name"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015

@@ -629,12 +629,28 @@ class Context(ABC):
         awaited or inspected, so it may be dropped after a timeout.
         """
 
+    @overload
+    def send_signal(self, invocation_id: str, name: str, value: Any = None) -> None: ...
+    @overload
+    def send_signal(self, invocation_id: Handler[..., Any], name: str, value: Any = None) -> Future[None]: ...
     @abstractmethod
-    def send_signal(self, invocation_id: str, name: str, value: Any = None) -> None:
-        """Send a signal to another invocation. The signal is dropped if that invocation has ended."""
+    def send_signal(self, invocation_id: Any, name: str, value: Any = None) -> Any:
+        """Send a signal to another invocation, named by its id or as a workflow run::
 
+            await ctx.send_signal(publish["episode-7"], "approved", "Ada")
+
+        For a run, the future raises TerminalError if the key has none (404) or it has ended (409); see also
+        `Handler.or_start`. A signal to an id has no future, and is dropped if that invocation has ended.
+        """
+
+    @overload
+    def reject_signal(self, invocation_id: str, name: str, message: str, *, code: int = 500) -> None: ...
+    @overload
+    def reject_signal(
+        self, invocation_id: Handler[..., Any], name: str, message: str, *, code: int = 500
+    ) -> Future[None]: ...
     @abstractmethod
-    def reject_signal(self, invocation_id: str, name: str, message: str, *, code: int = 500) -> None:
+    def reject_signal(self, invocation_id: Any, name: str, message: str, *, code: int = 500) -> Any:
         """Send a failure: a TerminalError is raised where the signal is awaited."""
 
 
@@ -700,6 +716,19 @@ class WorkflowContext(ObjectContext):
     @abstractmethod
     def promise(self, name: str, type: type[T]) -> Promise[T]:
         """Return this workflow run's promise with the given name and value type."""
+
+    def handle_updates(
+        self, variables: Any, /, *, until: Callable[[], object] | None = None, timeout: Duration | None = None
+    ) -> Future[bool]:
+        """Apply the workflow's updates to ``variables``, one at a time and in order; see `Workflow.update`::
+
+            if not await ctx.handle_updates(cart, until=lambda: cart.is_closed, timeout="1h"): ...
+
+        The result is True when ``until`` holds, and False after ``timeout``; neither interrupts an update. Later
+        updates wait for the next call, or fail when the run ends. Like every operation, it starts immediately, so
+        updates are also applied while the run waits for something else.
+        """
+        raise NotImplementedError
 
 
 class WorkflowSharedContext(SharedContext):

@@ -105,7 +105,7 @@ class ScheduleDefinition:
         if "missed_age" in options and missed_age_ms == 0:
             raise ValueError('missed_age must be above zero; missed="none" catches up no runs')
         when = read_recurrence(cron or "", every_ms, zone, start, end)
-        if self._handler.type in (HandlerType.EXCLUSIVE, HandlerType.SHARED) and key is None:
+        if self._handler.type in (HandlerType.EXCLUSIVE, HandlerType.SHARED, HandlerType.UPDATE) and key is None:
             raise ValueError(f"the handler needs a key, as in {self._handler.name}['key']")
         return ep.Schedule(
             name=self.name,

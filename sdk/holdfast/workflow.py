@@ -7,11 +7,14 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
 from holdfast._handler.registration import KeyedDecorator, ServiceBase
 from holdfast.context import WorkflowContext, WorkflowSharedContext
-from holdfast.handler import HandlerOptions, HandlerType, Keyed, ServiceType
+from holdfast.errors import DefinitionError
+from holdfast.handler import HandlerDefinition, HandlerOptions, HandlerType, Keyed, ServiceType
 from holdfast.serde import Serde
+from holdfast.update import Update, UpdateDecorator, UpdateOptions
 
 P = ParamSpec("P")
 R = TypeVar("R")
+V = TypeVar("V")
 
 
 class Workflow(ServiceBase):
@@ -29,11 +32,21 @@ class Workflow(ServiceBase):
         async def approve(ctx: WorkflowSharedContext, by: str) -> None:
             await ctx.promise("approved", str).resolve(by)
 
-    The other handlers run alongside the main one, and communicate with it through promises.
+    The other handlers run alongside the main one, and communicate with it through promises. An `update`
+    is applied by the main handler itself.
     """
 
     def __init__(self, name: str, *, documentation: str = "", **options: Unpack[HandlerOptions]) -> None:
         super().__init__(name, ServiceType.WORKFLOW, documentation, options)
+        self._updates: dict[str, HandlerDefinition] = {}
+
+    def _target_of(self, definition: HandlerDefinition) -> Keyed[..., Any]:
+        if definition.type is HandlerType.WORKFLOW_RUN:
+            definition.updates = self._updates
+        if definition.type is not HandlerType.UPDATE:
+            return Keyed(definition)
+        self._updates[definition.name] = definition
+        return Update(definition)
 
     @overload
     def main(self, function: Callable[Concatenate[WorkflowContext, P], Coroutine[Any, Any, R]], /) -> Keyed[P, R]: ...
@@ -92,3 +105,46 @@ class Workflow(ServiceBase):
     ) -> Any:
         """Make a function a handler that runs alongside the main one: it reads state, and resolves promises."""
         return self._decorate(HandlerType.SHARED, function, name, (input_serde, output_serde), options)
+
+    @overload
+    def update(
+        self, function: Callable[Concatenate[WorkflowContext, V, P], Coroutine[Any, Any, R]], /
+    ) -> Update[V, P, R]: ...
+    @overload
+    def update(self, function: Callable[Concatenate[WorkflowContext, V, P], R], /) -> Update[V, P, R]: ...
+    @overload
+    def update(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        input_serde: Serde[Any] | None = None,
+        output_serde: Serde[Any] | None = None,
+        **options: Unpack[UpdateOptions],
+    ) -> UpdateDecorator: ...
+
+    def update(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        input_serde: Serde[Any] | None = None,
+        output_serde: Serde[Any] | None = None,
+        **options: Unpack[UpdateOptions],
+    ) -> Any:
+        """Make a function an update, which the run applies to its own variables in `WorkflowContext.handle_updates`::
+
+            @shopping.update
+            def add(ctx: WorkflowContext, cart: Cart, item: str) -> int:
+                cart.items.append(item)
+                return len(cart.items)
+
+        It is called like any handler, with the parameters that follow the variables: ``client.call(add[key], "tea")``.
+        An error fails the update, and the run goes on with the changes made so far; use `Update.validator` to reject it
+        before any. It fails with code 404 if the key has no run, and with 409 if the run ends without an answer.
+        """
+        if unknown := options.keys() - UpdateOptions.__annotations__.keys():
+            known = ", ".join(sorted(UpdateOptions.__annotations__))
+            raise DefinitionError(f"{self.name}: an update has no option {min(unknown)!r}; its options are {known}")
+        return self._decorate(HandlerType.UPDATE, function, name, (input_serde, output_serde), {**options})

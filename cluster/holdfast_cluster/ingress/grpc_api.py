@@ -23,6 +23,7 @@ from holdfast_cluster.http.message import STATUS_NOT_READY
 from holdfast_cluster.ingress import payloads
 from holdfast_cluster.ingress.ingestion import IngestStream
 from holdfast_cluster.ingress.ingress import Callee, Ingress, parse_invocation_id
+from holdfast_cluster.ingress.payloads import of_grpc
 from holdfast_cluster.ingress.publishing import Event, PublishRequest
 from holdfast_cluster.ingress.requests import CallRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import StreamPages
@@ -31,13 +32,14 @@ from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, 
 from holdfast_cluster.routing.messages import Want
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.guards import OPERATOR_METADATA, grpc_caller
-from holdfast_partition_processor.model.command import Failure
+from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
 from holdfast_proto import protocol_pb2 as protocol
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.workflow_messages import START_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -174,6 +176,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
                 key,
                 grpc_caller(),
                 as_operator=_is_operator(context),
+                start=_run_start(self._ingress, request),
             )
             return signal
 
@@ -511,6 +514,18 @@ def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | No
     headers = {name.lower(): value for name, value in request.headers.items()}
     content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
     return payloads.of_grpc(headers.items(), callee.allowed_secrets), content_type, key
+
+
+def _run_start(ingress: Ingress, request: pb.SignalRequest) -> Invoke | None:
+    """Return the call of the run that a signal starts if its key has none. Raises IngressError."""
+    if not request.headers:
+        return None
+    if START_HEADER not in request.headers or not request.invocation.HasField("workflow"):
+        raise bad_request(f"a signal takes headers only to start a run: name a workflow key, and send {START_HEADER}")
+    workflow, headers = request.invocation.workflow, request.headers.items()
+    return ingress.run_start(
+        workflow.workflow_name, workflow.workflow_key, lambda run: of_grpc(headers, run.allowed_secrets), grpc_caller()
+    )
 
 
 def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:

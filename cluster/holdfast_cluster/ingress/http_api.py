@@ -59,11 +59,12 @@ from holdfast_cluster.security.guards import http_caller
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
 from holdfast_partition_processor.model import scope
-from holdfast_partition_processor.model.command import Failure
+from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
 from holdfast_proto.text import Unreadable, json_bytes
+from holdfast_proto.workflow_messages import START_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -231,7 +232,9 @@ class IngressHttp:
                 value = None if reject else self._value(request)
                 reason = _utf8(request.body, "the reason") if reject else None
                 invocation_id = self._named(route.coordinates, caller)
-                ingress.signal(signal, invocation_id, name, value, reason, _idempotency_key(request), caller)
+                start = self._run_start(route.coordinates, request, caller)
+                key = _idempotency_key(request)
+                ingress.signal(signal, invocation_id, name, value, reason, key, caller, start=start)
                 responder.on_disconnect = signal.abandon
             case routes.Publish(event=name, key=key, retention_ms=retention_ms):
                 headers = self._headers.of_http(request.headers, request.target, ())
@@ -327,6 +330,18 @@ class IngressHttp:
             offset = int(last) + 1
         is_browser = b"text/event-stream" in request.headers.get(b"accept", b"")
         EventStream(self._ingress, responder, invocation_id, offset, is_browser, authorize)
+
+    def _run_start(self, coordinates: routes.Coordinates, request: Request, caller: Caller) -> Invoke | None:
+        """Return the call of the run that a signal starts if its key has none. Raises IngressError."""
+        if START_HEADER.encode() not in request.headers:
+            return None
+        if not isinstance(coordinates, routes.ByWorkflow):
+            raise bad_request(f"{START_HEADER} needs a workflow key: use /holdfast/workflow/NAME/KEY/signal/SIGNAL")
+
+        def headers(callee: Callee) -> bytes:
+            return self._headers.of_http(request.headers, request.target, callee.allowed_secrets)
+
+        return self._ingress.run_start(coordinates.name, coordinates.key, headers, caller)
 
     def _named(self, coordinates: routes.Coordinates, caller: Caller) -> bytes:
         """Return the id of the invocation that the coordinates name. Raises IngressError."""

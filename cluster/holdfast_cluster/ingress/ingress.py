@@ -35,6 +35,7 @@ from holdfast_cluster.ingress.payloads import (
     check_input,
     response_type,
     secrets_allowed_by,
+    start_input,
 )
 from holdfast_cluster.ingress.publishing import Event, PublishRequest, command_for
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
@@ -56,7 +57,13 @@ from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.caller import Caller
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, UnknownService
+from holdfast_partition_processor.catalog.catalog import (
+    Catalog,
+    CatalogError,
+    ResolvedHandler,
+    UnknownService,
+    starts_run,
+)
 from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
 from holdfast_partition_processor.catalog.limit_owners import forbidden_use
 from holdfast_partition_processor.invoker.protocol_versions import uses_restate_sdk
@@ -81,11 +88,18 @@ from holdfast_partition_processor.model.ids import (
     topic_id,
     workflow_id,
 )
-from holdfast_partition_processor.model.release import ENDINGS_FORMAT, EVENTS_FORMAT, RESET_FORMAT, UpgradeIncomplete
+from holdfast_partition_processor.model.release import (
+    ENDINGS_FORMAT,
+    EVENTS_FORMAT,
+    RESET_FORMAT,
+    WORKFLOW_MESSAGES_FORMAT,
+    UpgradeIncomplete,
+)
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.quantity import DURATION_MS_MAX
+from holdfast_proto.workflow_messages import START_HEADER
 
 SWEEP_SECONDS = 1.0
 """Interval at which the deadlines of all requests are checked."""
@@ -111,6 +125,7 @@ attached to, so that the bodies of slow handlers don't fill the memory.
 
 _CALL_HEADERS = CALL_HEADERS.encode()
 """The start of the names of all headers that set an option of a call, including `ATTRIBUTES_HEADER`."""
+_START_HEADER = START_HEADER.encode()
 _REPLACED_PARTITION_KEY = bytes(PARTITION_KEY_BYTES)
 """A placeholder in the new id of a call whose own key decides its partition."""
 _INPUT_OF_SIZE = [
@@ -426,10 +441,10 @@ class Ingress:
 
     def signal(
         self, request: SignalRequest, invocation_id: bytes, name: str, value: bytes | None, reason: str | None,
-        idempotency_key: str | None, caller: Caller, *, as_operator: bool = False,
+        idempotency_key: str | None, caller: Caller, *, as_operator: bool = False, start: Invoke | None = None,
     ) -> None:  # fmt: skip
         """Send ``value``, or a failure for ``reason``, to an invocation that has not ended. Only an operator may signal
-        a private one. Raises IngressError."""
+        a private one. ``start`` comes from `run_start`. Raises IngressError."""
         if not 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX:
             raise bad_request(
                 f"the name of a signal must have 1 to {SIGNAL_NAME_BYTES_MAX} bytes, not {len(name.encode())}"
@@ -439,8 +454,28 @@ class Ingress:
         # The id lets the next leader recognise the signal if it is sent again.
         sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
         self._prepare(request, invocation_id)
-        signal = NotifySignal(invocation_id, notification, sent_id=sent_id)
-        self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
+        signal = NotifySignal(invocation_id, notification, sent_id=sent_id, start=start)
+        if start is None:
+            self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
+        else:  # The run may not exist, and `run_start` has checked that the caller may call it.
+            self._ask(request, Submit(signal))
+
+    def run_start(self, workflow: str, key: str, headers: Callable[[Callee], bytes], caller: Caller | None) -> Invoke:
+        """Return the call of the run that a signal or an update starts if its key has none. Raises IngressError.
+
+        ``headers`` encodes the message's headers, which hold the run's input. The caller must cover the workflow.
+        """
+        # A leader of an earlier release would overlook the start.
+        if behind := self._behind(WORKFLOW_MESSAGES_FORMAT):
+            raise IngressError(503, f"{START_HEADER}: {UpgradeIncomplete(behind)}")
+        try:
+            callee = self.callee(workflow, self._catalog().main_handler(workflow), key)
+        except CatalogError as error:
+            raise self._unknown(error) from None
+        if caller is not None:
+            callee = callee.for_caller(caller)
+        passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
+        return self._command(callee, passed, content_type, body, None, 0, self._new_id(_REPLACED_PARTITION_KEY))
 
     def publish(self, request: PublishRequest, event: Event, caller: Caller) -> None:
         """Publish an event to all handlers that had subscribed before this request. Raises IngressError."""
@@ -622,6 +657,7 @@ class Ingress:
             flow=flow,
             attributes=call_attributes(headers) if has_options and ATTRIBUTES_HEADER in headers else (),
             reruns_failed=has_options and self._reruns_failed(call.target, headers),
+            start=self._start_of_update(callee, headers, execute_at_ms) if has_options else None,
         )
 
     def _reruns_failed(self, target: Target, headers: bytes) -> bool:
@@ -633,6 +669,20 @@ class Ingress:
         if is_asked and (behind := self._behind(RESET_FORMAT)):
             raise IngressError(503, f"rerun_failed: {UpgradeIncomplete(behind)}")
         return is_asked
+
+    def _start_of_update(self, callee: Callee, headers: bytes, execute_at_ms: int) -> Invoke | None:
+        """Return the call of the run that a call with these headers starts, if it does. Raises IngressError."""
+        target = callee.call.target
+        if target.type is not HandlerType.WORKFLOW_UPDATE and _START_HEADER not in headers:
+            return None
+        try:
+            if not starts_run(target, headers_of(headers)()):
+                return None
+        except CatalogError as error:
+            raise ingress_error.from_catalog(error) from None
+        if execute_at_ms:
+            raise bad_request("an update that starts its run takes no delay")
+        return self.run_start(target.service, target.key or "", lambda _: headers, callee.limited_caller)
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""

@@ -15,8 +15,10 @@ from holdfast_partition_processor.machine.invocation.attributes import ATTRIBUTE
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
+from holdfast_proto.workflow_messages import START_HEADER, split_start
 
 # ---------------------------------------------------------------- declared input and output
 
@@ -269,6 +271,27 @@ def _text(raw: bytes) -> str:
         return raw.decode("latin-1")
 
 
+def start_input(rule: PayloadRule, headers: bytes) -> tuple[bytes, str | None, bytes]:
+    """Return the headers, content type and body of the run that a message starts. Raises IngressError.
+
+    ``headers`` are the message's, encoded, and ``rule`` is the input of the main handler. A run with input that it
+    can't read would use up its key, so text that is not JSON is refused here.
+    """
+    given = pb.InputCommandMessage.FromString(headers).headers
+    try:
+        passed, body = split_start([header for header in given if header.key not in _OF_THE_BODY])
+        if rule.content_type is None and body == b"null":  # Many clients can't send an empty header.
+            body = b""
+        if body and is_json(rule.content_type or "") and not any(header.key == CODED_HEADER for header in passed):
+            check_json(body)
+    except ValueError as error:
+        raise bad_request(
+            f"{START_HEADER} must hold the run's input, as JSON or as base64:DATA, or else null: {error}"
+        ) from None
+    return pb.InputCommandMessage(headers=passed).SerializeToString(), rule.content_type, body
+
+
+_OF_THE_BODY = ("content-length", AS_SENT_HEADER.decode())
 ATTRIBUTES_HEADER = b"x-holdfast-attributes"
 
 

@@ -199,5 +199,7 @@ class SignalRequest(IngressRequest):
             self.on_refused(ingress_error.not_found(self.id))
         elif answer.outcome is Outcome.ALREADY_COMPLETED and self.must_arrive:
             self.on_refused(ingress_error.has_ended(self.id))
+        elif answer.outcome is Outcome.INVALID:
+            self.on_refused(IngressError(409, answer.detail, invocation_id=self.id))
         else:
             self.on_accepted()

@@ -19,6 +19,7 @@ SERVICE_TYPES = {
     HandlerType.SHARED: "virtual_object",
     HandlerType.WORKFLOW_RUN: "workflow",
     HandlerType.WORKFLOW_SHARED: "workflow",
+    HandlerType.WORKFLOW_UPDATE: "workflow",
 }
 INVOKED_BY = {
     InvokedBy.INGRESS: "ingress",

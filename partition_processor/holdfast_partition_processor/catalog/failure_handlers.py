@@ -52,6 +52,8 @@ def _problem(failing: Handler, called: Handler | None) -> str:
         return "is neither offered by this app nor registered by another"
     if called.type is HandlerType.WORKFLOW_RUN:
         return "runs once per key; name a shared handler, or one of a service"
+    if called.type is HandlerType.WORKFLOW_UPDATE:
+        return "is an update, which needs a run that has not ended; name a shared handler, or one of a service"
     if called.type is not HandlerType.SERVICE and failing.type is HandlerType.SERVICE:
         return "needs a key, but the calls of a service have none"
     if stored_declared(called.metadata).on_failure is not None:

@@ -27,7 +27,9 @@ EAGER_STATE_NAMES_MAX = 100
 HANDLER_TYPES = {
     ServiceType.SERVICE: frozenset({HandlerType.SERVICE}),
     ServiceType.VIRTUAL_OBJECT: frozenset({HandlerType.EXCLUSIVE, HandlerType.SHARED}),
-    ServiceType.WORKFLOW: frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}),
+    ServiceType.WORKFLOW: frozenset(
+        {HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED, HandlerType.WORKFLOW_UPDATE}
+    ),
 }
 """The handler types that each type of service can have."""
 _STATEFUL_TYPES = frozenset(HandlerType) - {HandlerType.SERVICE}

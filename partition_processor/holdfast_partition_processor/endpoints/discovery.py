@@ -35,6 +35,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.endings import EXPIRES, unguarded
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.workflow_messages import UPDATE_METADATA
 
 NAME_BYTES_MAX = 128
 """Longest service or handler name. A service's name shares one LMDB key with an object key and a state key."""
@@ -220,6 +221,8 @@ def _handler(service: str, kind: ServiceType, manifest: ep.HandlerManifest) -> H
     if handler_type is None:
         allowed = ", ".join(sorted({_type_name(number) for number in _HANDLER_TYPES[kind]}))
         raise DiscoveryError(f"type {_type_name(manifest.type)} of {where}: a {kind.name} allows {allowed}", UNFIT)
+    if handler_type is HandlerType.WORKFLOW_SHARED and UPDATE_METADATA in manifest.metadata:
+        handler_type = HandlerType.WORKFLOW_UPDATE
     options = _options(where, manifest.options)
     if handler_type is HandlerType.WORKFLOW_RUN and options.idempotency_retention_ms is not None:
         what = f"idempotency_retention_ms {options.idempotency_retention_ms} of {where}"

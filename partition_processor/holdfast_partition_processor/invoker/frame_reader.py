@@ -65,10 +65,12 @@ from holdfast_proto.framing import (
 )
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.session import PROTOCOL_VIOLATION
+from holdfast_proto.workflow_messages import START_HEADER
 
 BAD_CALL, UNKNOWN_TARGET = 400, 404
 _ONLY_IN_SESSIONS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.ACQUIRE_PERMIT, M.RELEASE_PERMIT)))
 _ONLY_IN_SESSIONS |= frozenset(map(int, (M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT)))
+_ONLY_IN_SESSIONS |= frozenset(map(int, (M.ANSWER_UPDATE, M.SIGNAL_WORKFLOW)))
 _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
@@ -306,6 +308,23 @@ class FrameReader(msgspec.Struct, eq=False):
             call = replace(call, trace=self.trace.for_callees)
         return ParsedFrame(frame.type, frame.body, call, message)
 
+    def _read_workflow_signal(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Check that the workflow exists, and resolve the run that the signal starts, if it does."""
+        self._read_command(received, frame, flags)
+        message, catalog = frame.message, self.catalog()
+        workflow, key = message.service_name, message.key
+        try:
+            call = catalog.call(workflow, catalog.main_handler(workflow), key, None)
+            if any(header.key == START_HEADER for header in message.headers):
+                call = replace(call, start=catalog.start_of(workflow, key, message.headers))
+        except CatalogError as error:
+            status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
+            what = f"it signals {workflow[:80]}: {error.message}"
+            raise self._refused(received, frame.type, what, status, message.name) from error
+        if self.trace is not None:
+            call = replace(call, trace=self.trace.for_callees)
+        return ParsedFrame(frame.type, frame.body, call, message)
+
     def _read_publish(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
         """Resolve the event's subscribers, so that the log records them as of this moment."""
         self._read_command(received, frame, flags)
@@ -516,6 +535,7 @@ _READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | No
     M.ONE_WAY_CALL: FrameReader._read_call,
     M.PUBLISH_EVENT: FrameReader._read_publish,
     M.AWAIT_EVENT: FrameReader._read_await_event,
+    M.SIGNAL_WORKFLOW: FrameReader._read_workflow_signal,
     M.STEP_LIMIT: FrameReader._read_step_limit,
     M.ACQUIRE_PERMIT: FrameReader._read_acquisition,
     M.STEP_REPORT: FrameReader._read_step_report,

@@ -48,7 +48,8 @@ def encode_command(command: Command) -> tuple[bytes, Command]:
         return encoded, _command_decoder.decode(encoded)
     encoded = _encoder.encode(replace(command, frames=[*map(_logged_fields, command.frames)]))
     for frame in command.frames:
-        if type(frame) is not ParsedFrame or (frame.resolved is not None and frame.resolved.flow is not None):
+        call = frame.resolved
+        if type(frame) is not ParsedFrame or (call is not None and (call.flow is not None or call.start is not None)):
             return encoded, _command_decoder.decode(encoded)
     return encoded, command
 

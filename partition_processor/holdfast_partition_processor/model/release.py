@@ -70,6 +70,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
     4: (
         M.ACQUIRE_PERMIT, M.RELEASE_PERMIT,
         M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT,
+        M.ANSWER_UPDATE, M.SIGNAL_WORKFLOW,
     ),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
@@ -107,6 +108,8 @@ REFUSED_CALLS_FORMAT = 4
 """Introduced `ResolvedCall.refusal`."""
 RESET_FORMAT = 4
 """Introduced resets, and new runs of failed workflows."""
+WORKFLOW_MESSAGES_FORMAT = 4
+"""Introduced updates, and signals that start a run or tell their sender whether they were delivered."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -115,6 +118,12 @@ def required_format(command: c.Command) -> int:
     match command:
         case c.Invoke(sent_ms=sent_ms) if sent_ms:
             return EVENTS_FORMAT
+        case c.Invoke(target=c.Target(type=c.HandlerType.WORKFLOW_UPDATE)):
+            return WORKFLOW_MESSAGES_FORMAT
+        case c.NotifySignal(sink=c.ResponseSink()) | c.NotifySignal(start=c.Invoke()):
+            return WORKFLOW_MESSAGES_FORMAT
+        case c.RegisterDeployment(deployment=deployment) if any(map(_has_updates, deployment.services)):
+            return WORKFLOW_MESSAGES_FORMAT
         case c.Invoke(deployment=pin) if pin:
             return KEPT_CALLS_FORMAT
         case c.Invoke(reruns_failed=True) | c.Invoke(follows_reset=True) | c.RunJobItem(action=c.ResetInvocation()):
@@ -177,6 +186,10 @@ def flow_format(flow: Flow | None) -> int:
     return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else 2
 
 
+def _has_updates(service: c.Service) -> bool:
+    return any(handler.type is c.HandlerType.WORKFLOW_UPDATE for handler in service.handlers)
+
+
 def _declares_endings(service: c.Service) -> bool:
     owners: list[c.Service | c.Handler] = [service, *service.handlers]
     return any(
@@ -219,6 +232,8 @@ def _frame_format(frame: c.StoredFrame) -> int:
         return REFUSED_CALLS_FORMAT
     if call is not None and call.reruns_failed:
         return RESET_FORMAT
+    if call is not None and call.target.type is c.HandlerType.WORKFLOW_UPDATE:
+        return WORKFLOW_MESSAGES_FORMAT
     if call is not None and call.deployment:
         return KEPT_CALLS_FORMAT
     if call is not None and call.flow is not None:

@@ -8,7 +8,7 @@ future that a handler awaits and a client completes by its id.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, MutableMapping
 from contextlib import aclosing
 from typing import Any, Protocol, TypeVar
 
@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
 
 
 class Connection(Protocol):
@@ -150,6 +151,8 @@ class CodedConnection(Connection):
     async def signal(self, request: pb.SignalRequest) -> None:
         if request.HasField("value"):
             request.value = encode(self._codec, request.value)
+        if request.headers:
+            self._encode_headers(request.headers)
         await self._connection.signal(request)
 
     async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
@@ -186,8 +189,13 @@ class CodedConnection(Connection):
 
     def _encode(self, request: Request) -> Request:
         request.body = encode(self._codec, request.body)
-        request.headers[CODED_HEADER] = "1"
+        self._encode_headers(request.headers)
         return request
+
+    def _encode_headers(self, headers: MutableMapping[str, str]) -> None:
+        headers[CODED_HEADER] = "1"
+        if START_HEADER in headers:
+            headers[START_HEADER] = start_text(encode(self._codec, start_body(headers[START_HEADER])))
 
     def _decode(self, response: pb.InvokeResponse) -> pb.InvokeResponse:
         if response.value:

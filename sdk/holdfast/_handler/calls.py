@@ -25,7 +25,7 @@ from holdfast._handler.runners.runner import Runner
 from holdfast._values import wire
 from holdfast._values.fields import Arguments
 from holdfast._values.passed_headers import passed_on
-from holdfast._values.target import checked_handler, result_target
+from holdfast._values.target import checked_handler, checked_run, result_target, with_start
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
 from holdfast.context import CallOptions, Future, Sent
 from holdfast.errors import TerminalError, UsageError
@@ -38,6 +38,7 @@ from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 
 _CALL = MessageType.CALL
+_UPDATE = HandlerType.UPDATE
 
 
 class Calls(msgspec.Struct, eq=False):
@@ -92,6 +93,8 @@ class Calls(msgspec.Struct, eq=False):
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs)
+        if handler.start is not None:
+            headers = with_start(handler, headers)
         id_number, number = journal.completion_id(), journal.completion_id()
         message = pb.CallCommandMessage(
             service_name=definition.service,
@@ -163,7 +166,7 @@ class Calls(msgspec.Struct, eq=False):
         self, handler: Handler[..., Any], idempotency_key: str | None, headers: Mapping[str, str] | None
     ) -> HandlerDefinition:
         """Validate a call's target. Raises TypeError if it is not a handler, and TerminalError for an invalid key."""
-        definition = checked_handler(handler)
+        definition = checked_handler(handler, _UPDATE)
         if idempotency_key is not None and definition.type is HandlerType.WORKFLOW_RUN:
             raise TerminalError(
                 f"{definition.path} runs once per workflow key, a call to it takes no idempotency key", code=400
@@ -179,6 +182,13 @@ class Calls(msgspec.Struct, eq=False):
     def _check_own_key(self, handler: Handler[..., Any], definition: HandlerDefinition) -> None:
         """Raise TerminalError for a call that would deadlock on the caller's own object."""
         own, invocation = self._definition, self._invocation
+        is_own_update = definition.type is _UPDATE and own.updates and own.service == definition.service
+        if is_own_update and handler.key == invocation.key:
+            raise TerminalError(
+                f"{own.path} calls its own update {definition.name} and would wait for itself: use ctx.send, or "
+                "change the variables directly",
+                code=508,
+            )
         waits_for_itself = own.type is definition.type and own.type.writes_state and own.service == definition.service
         if waits_for_itself and handler.key == invocation.key:
             raise TerminalError(
@@ -200,6 +210,10 @@ class Calls(msgspec.Struct, eq=False):
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs)
+        if handler.start is not None:
+            if delay is not None:
+                raise UsageError(f"an update that starts its run takes no delay, in {caller()}")
+            headers = with_start(handler, headers)
         number = journal.completion_id()
         message = pb.OneWayCallCommandMessage(
             service_name=definition.service,
@@ -234,6 +248,27 @@ class Calls(msgspec.Struct, eq=False):
         invocation_id = self._runner.future(wire.decode_invocation_id)
         self._journal.wait(message.invocation_id_notification_idx, invocation_id)
         return SentCall(invocation_id)
+
+    def signal(self, run: Handler[..., Any], name: str, result: pb.Value | pb.Failure, value: Any) -> Future[None]:
+        """Send a signal to the run of a workflow key. ``value`` is what ``result`` was encoded from."""
+        definition = checked_run(run)
+        if not run.key:
+            raise TerminalError(f"the key of {definition.path} must not be empty", code=400)
+        key = validate_name(run.key, f"the key of {definition.path}", OBJECT_KEY_BYTES_MAX)
+        number = self._next_completion_id()
+        message = pb.SignalWorkflowCommandMessage(
+            service_name=definition.service,
+            key=key,
+            name=name,
+            headers=None if run.start is None else self.headers(with_start(run, None)),
+            value=result if isinstance(result, pb.Value) else None,
+            failure=result if isinstance(result, pb.Failure) else None,
+            result_completion_id=number,
+        )
+        self._journal.command(MessageType.SIGNAL_WORKFLOW, message, value=value)
+        future = self._runner.future(wire.decode_none)
+        self._journal.wait(number, future)
+        return future
 
     def _invoke_time_ms(self, delay: When | None) -> int:
         """Return when a send is due; 0 means immediately.

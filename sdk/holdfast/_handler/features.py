@@ -24,5 +24,7 @@ EVENT_FEATURES = 5
 """From this level on, a node knows the commands for events."""
 RERUN_FEATURES = 5
 """From this level on, a node starts a new run of a failed workflow for a call that asks for it."""
+WORKFLOW_SIGNAL_FEATURES = 5
+"""From this level on, a node accepts SignalWorkflow."""
 
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"

@@ -55,9 +55,13 @@ class Interception:
 
     def handler(self, context: Context) -> Callable[[], Any]:
         """Return the handler wrapped in its interceptors. The wrapper returns a coroutine if the handler is async."""
-        call, is_async = self._call, self._definition.is_async
-        function = partial(self._definition.function, context, *call.args, **call.kwargs)
-        proceed: Proceed = function if is_async else _as_async(function)
+        function = partial(self._definition.function, context, *self._call.args, **self._call.kwargs)
+        return self.around(context, function, self._definition.is_async)
+
+    def around(self, context: Context, function: Callable[[], Any], is_async: bool) -> Callable[[], Any]:
+        """Wrap ``function``, which calls the handler. With ``is_async``, the wrapper returns a coroutine."""
+        call = self._call
+        proceed: Proceed = function if self._definition.is_async else _as_async(function)
         for interceptor in reversed(_overriding(self._definition.interceptors, "handler")):
             proceed = partial(interceptor.handler, context, call, proceed)
         return proceed if is_async else partial(_run_here, proceed)

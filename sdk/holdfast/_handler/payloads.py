@@ -16,13 +16,14 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from holdfast._values.wire import EXCEPTION_KEY
-from holdfast.codec import CODED_HEADER, Codec, decode, encode
+from holdfast._values.wire import EXCEPTION_KEY, utf8_safe
+from holdfast.codec import CODED_HEADER, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
 from holdfast_proto.identifiers import SCHEDULE_HEADER
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
 
 _VALUE = "value"
 _PAYLOADS: dict[int, str] = {
@@ -36,11 +37,13 @@ _PAYLOADS: dict[int, str] = {
     MessageType.PROPOSE_RUN_COMPLETION: _VALUE,
     MessageType.SEND_SIGNAL: _VALUE,
     MessageType.PUBLISH_EVENT: _VALUE,
+    MessageType.ANSWER_UPDATE: _VALUE,
+    MessageType.SIGNAL_WORKFLOW: _VALUE,
     MessageType.CALL: "parameter",
     MessageType.ONE_WAY_CALL: "parameter",
 }
 """By frame type, the field that carries the user's data, as a `Value`, as bytes or as repeated bytes."""
-_CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT)
+_CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT, MessageType.SIGNAL_WORKFLOW)
 
 Convert = Callable[[Codec, bytes], bytes]
 
@@ -64,7 +67,12 @@ class AttemptPayloads:
             return start.SerializeToString()
         if is_notification(code):
             notification = pb.Notification.FromString(body)
-            _convert(notification, _VALUE, codec, decode)
+            try:
+                _convert(notification, _VALUE, codec, decode)
+            except CodecFailed as error:
+                if not notification.HasField("update"):
+                    raise
+                notification.failure.message = utf8_safe(str(error))  # The run rejects it, and goes on.
             if code == MessageType.RUN_COMPLETION:
                 for item in notification.failure.metadata:
                     if item.key == EXCEPTION_KEY and not item.value.startswith("{"):  # Plaintext is a JSON object.
@@ -81,6 +89,7 @@ class AttemptPayloads:
         message = COMMAND_MESSAGES[code].FromString(body)
         _convert(message, _PAYLOADS[code], codec, decode)
         if code in (*_CALLS, MessageType.INPUT):
+            _convert_start(message, codec, decode)
             coded = _take_header(message)
             self._encodes_output |= code == MessageType.INPUT and (coded or _is_scheduled(message))
         return message.SerializeToString()
@@ -118,8 +127,11 @@ class AttemptPayloads:
                 if item.key == EXCEPTION_KEY:
                     item.value = b64encode(encode(self._codec, item.value.encode())).decode()
             return encode_frame(code, message.SerializeToString(), flags)
+        if isinstance(message, pb.AnswerUpdateCommandMessage) and message.plaintext:
+            return frame
         _convert(message, _PAYLOADS[code], self._codec, encode)
         if code in _CALLS:
+            _convert_start(message, self._codec, encode)
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
             headers.add(key=CODED_HEADER, value="1")
         return encode_frame(code, message.SerializeToString(), flags)
@@ -133,6 +145,12 @@ def _convert(message: Message, field: str, codec: Codec, convert: Convert) -> No
         payload[:] = [convert(codec, value) for value in payload]
     elif message.HasField(field):
         payload.content = convert(codec, payload.content)
+
+
+def _convert_start(message: Any, codec: Codec, convert: Convert) -> None:
+    for header in message.headers:
+        if header.key == START_HEADER:
+            header.value = start_text(convert(codec, start_body(header.value)))
 
 
 def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:

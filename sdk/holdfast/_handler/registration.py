@@ -94,10 +94,14 @@ class ServiceBase:
         def decorate(function: Callable[..., Any]) -> Handler[..., Any] | Keyed[..., Any]:
             # Used without parentheses, the decorator adds two frames: `_decorate` and the method that called it.
             definition = self._add(type, function, name, options, serdes, depth=2 + 2 * direct)
-            return Handler(definition) if type is HandlerType.SERVICE else Keyed(definition)
+            return Handler(definition) if type is HandlerType.SERVICE else self._target_of(definition)
 
         direct = function is not None
         return decorate if function is None else decorate(function)
+
+    def _target_of(self, definition: HandlerDefinition) -> Keyed[..., Any]:
+        """Return what the decorator of a keyed handler returns."""
+        return Keyed(definition)
 
     def _add(
         self,

@@ -20,6 +20,7 @@ from dataclasses import is_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from types import UnionType
 from typing import Any, cast, get_origin
 from urllib.parse import parse_qsl
 from uuid import UUID
@@ -215,6 +216,31 @@ def handler_signature(function: Callable[..., Any]) -> inspect.Signature:
                 "in each replay. Declare it as a parameter of the step that uses it"
             )
     return inspect.Signature(parameters[1:])
+
+
+def split_variables(
+    function: Callable[..., Any], signature: inspect.Signature, local_names: Mapping[str, Any] | None
+) -> tuple[inspect.Signature, type | None]:
+    """Return an update's `handler_signature` without the run's variables, and their class if its hint is a plain one.
+
+    Raises DefinitionError.
+    """
+    parameters = list(signature.parameters.values())
+    if not parameters or parameters[0].kind not in _SIMPLE[:2]:
+        name = function.__name__
+        raise DefinitionError(f"update {name} must take the run's variables after the context: `{name}(ctx, cart)`")
+    try:
+        hint = hints_of(function, (parameters[0].name,), local_names).get(parameters[0].name)
+    except NameError:
+        hint = None  # It may be imported for type checkers only.
+    kind: Any = get_origin(hint) or hint
+    if kind in (str, bytes, int, float, bool, tuple):
+        raise DefinitionError(
+            f"update {function.__name__} takes {parameters[0].name!r} in place of the run's variables, which it could "
+            "not change: put a parameter for an object, such as a dataclass or a list, after the context"
+        )
+    is_plain = type(kind) is type and kind is not UnionType
+    return inspect.Signature(parameters[1:]), kind if is_plain else None
 
 
 def _is_data(function: Callable[..., Any], parameter: str) -> bool:

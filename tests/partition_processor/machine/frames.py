@@ -18,6 +18,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 Names = Callable[[str], str]
@@ -276,6 +277,16 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
     "complete": (
         M.COMPLETE_AWAKEABLE,
         lambda a, o, n: pb.CompleteAwakeableCommandMessage(awakeable_id=n(a[0]), value=_value(a[1])),
+    ),
+    "answer": (
+        M.ANSWER_UPDATE,
+        lambda a, o, n: pb.AnswerUpdateCommandMessage(update_id=decode_invocation_id(n(a[0])), value=_value(a[1])),
+    ),
+    "signal-workflow": (
+        M.SIGNAL_WORKFLOW,
+        lambda a, o, n: pb.SignalWorkflowCommandMessage(
+            service_name=a[0], key=a[1], name=a[2], value=_value(a[3]), result_completion_id=int(a[4])
+        ),
     ),
     "attributes": (M.SET_ATTRIBUTES, _attributes),
     "log": (M.LOG, _log),

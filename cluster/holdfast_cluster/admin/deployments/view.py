@@ -35,6 +35,7 @@ _HANDLER_TYPES: dict[HandlerType, ep.HandlerType.ValueType] = {
     HandlerType.SHARED: ep.SHARED,
     HandlerType.WORKFLOW_RUN: ep.WORKFLOW_RUN,
     HandlerType.WORKFLOW_SHARED: ep.SHARED,
+    HandlerType.WORKFLOW_UPDATE: ep.SHARED,
 }
 _ON_MAX_ATTEMPTS = {"pause": ep.PAUSE, "kill": ep.KILL, "fail": ep.FAIL}
 

@@ -36,13 +36,14 @@ from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
-from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+from holdfast_partition_processor.model.ids import limit_id, partition_of_id, workflow_id
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Reset, Status, Suspicion, Waiting
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 INVOCATIONS_MAX = 50
 CAUSES_MAX = 20
@@ -204,6 +205,8 @@ def causes_of(
         case Status.SCHEDULED:
             text = f"it is scheduled to start at {format_time(row.execute_at_ms)}"
             yield Cause(text, row.status_ms, "it starts at that time; `cancel` ends it before")
+        case Status.INBOXED if row.is_waiting_update:
+            yield _update_cause(row, storage)
         case Status.INBOXED:
             yield _lock_cause(row, storage)
         case Status.LIMITED:
@@ -264,6 +267,15 @@ def _crash_causes(
     for subject in subjects:
         text = f"{subject} is the likely cause of {crashes} of its app, which was lost while no other suspect ran"
         yield Cause(text, suspicion.since_ms, remedy)
+
+
+def _update_cause(row: Invocation, storage: TableReader) -> Cause:
+    run = _row(storage, workflow_id(row.target.service, row.target.key or ""))
+    assert run is not None, "the end of a run fails its updates"
+    before = run.updates.index(row.id)
+    queue = f", and {before:,} more are before it" if before else ""
+    text = f"it is an update, which its run {encode_invocation_id(run.id)} answers in ctx.handle_updates{queue}"
+    return Cause(text, row.status_ms, leads_to=run.id)
 
 
 def _lock_cause(row: Invocation, storage: TableReader) -> Cause:
@@ -442,6 +454,10 @@ def _signal_causes(row: Invocation, since_ms: int, numbers: Iterable[int], names
         elif index != SIGNAL_CANCEL:
             yield Cause(f"it waits for signal {index}", since_ms, "another handler has to send it")
     for name in names:
+        if name == UPDATE_SIGNAL:
+            remedy = f"a client or a handler calls an update of {row.target.service}/{row.target.key}"
+            yield Cause("it waits for updates", since_ms, remedy)
+            continue
         sending = f"holdfast invocations signal {encode_invocation_id(row.id)} {shlex.quote(name)} VALUE"
         remedy = f"a client or another handler sends it, or `{sending}`"
         yield Cause(f"it waits for the signal {name!r}", since_ms, remedy)

@@ -31,7 +31,7 @@ from holdfast_proto.framing import (
     is_command,
     is_notification,
 )
-from holdfast_proto.identifiers import encode_awakeable_id
+from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import attribute_text
@@ -147,6 +147,8 @@ def _notification(code: int, message: pb.Notification) -> FrameSummary:
             return FrameSummary("", f"awakeable {message.signal_id} completed: {outcome}")
         case "signal_id":
             return FrameSummary("", f"signal {message.signal_id}: {outcome}")
+        case "signal_name" if message.HasField("update"):
+            return FrameSummary(message.update.handler, f"update {encode_invocation_id(message.update.id)}: {outcome}")
         case "signal_name":
             return FrameSummary(message.signal_name, outcome)
         case _:
@@ -298,6 +300,8 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.ATTACH_INVOCATION: _other_invocation,
     M.GET_INVOCATION_OUTPUT: _other_invocation,
     M.COMPLETE_AWAKEABLE: lambda m: f"{m.awakeable_id}: {_result(m)}",
+    M.ANSWER_UPDATE: lambda m: f"{encode_invocation_id(m.update_id)}{' is rejected' * m.rejected}: {_result(m)}",
+    M.SIGNAL_WORKFLOW: lambda m: f"{m.service_name}/{m.key}: {_result(m)}",
     M.SET_ATTRIBUTES: _attributes,
     M.APPEND_LIST: _append_list,
     M.ACQUIRE_PERMIT: _acquire_permit,

@@ -47,6 +47,7 @@ from holdfast_proto.framing import (
 )
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id, seed_of
 from holdfast_proto.text import attribute_text
+from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 STATUS: dict[Status, admin_pb2.InvocationStatus.ValueType] = {
     Status.SCHEDULED: admin_pb2.SCHEDULED,
@@ -159,6 +160,8 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
     match row.status:
         case Status.SCHEDULED:
             return [f"its start at {format_time(row.execute_at_ms)}"]
+        case Status.INBOXED if row.is_waiting_update:
+            return [f"the answer of the run of {row.target.service}/{row.target.key}"]
         case Status.INBOXED:
             return [_describe_lock(row, storage)]
         case Status.LIMITED:
@@ -174,7 +177,7 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
             return ["an operator to resume, cancel or kill it"]
         case Status.SUSPENDED if row.waiting is not None:
             signals = [format_signal(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
-            named = [f"signal {name!r}" for name in row.waiting.named_signals]
+            named = ["updates" if name == UPDATE_SIGNAL else f"signal {name!r}" for name in row.waiting.named_signals]
             return completions(row.waiting) + signals + named
         case _:
             return []

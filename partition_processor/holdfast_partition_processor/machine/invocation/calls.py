@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, retention
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, retention, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
@@ -29,6 +29,7 @@ SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
 DUPLICATE_REQUEST = "sent again"
 """The detail of an ACCEPTED reply if the same request had been accepted before."""
 _EXCLUSIVE, _ACCEPTED, _COMPLETED = c.HandlerType.EXCLUSIVE, Outcome.ACCEPTED, Status.COMPLETED  # Slow to look up.
+_UPDATE = c.HandlerType.WORKFLOW_UPDATE
 
 
 def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
@@ -56,6 +57,9 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
     if update is None and _waits_for_itself(context, command):
         assert command.sink is not None
         context.respond(command.sink, None, locks.self_deadlock(command.target))
+    elif update is None and command.target.type is _UPDATE:
+        context.reply(command.request, _ACCEPTED)  # It may end at once, and its caller must be waiting by then.
+        workflow_updates.accept(context, command)
     elif update is None:
         lifecycle.create(context, command)
         context.reply(command.request, _ACCEPTED)

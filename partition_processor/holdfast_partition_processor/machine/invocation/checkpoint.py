@@ -21,7 +21,13 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, original_input, references
+from holdfast_partition_processor.machine.invocation import (
+    left_calls,
+    lifecycle,
+    original_input,
+    references,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
@@ -44,7 +50,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
     if update.row.holds:
         hold_release.end_all(context, update, keeps_borrowed=True)
-    signals = _unconsumed_signals(context, update, message)
+    signals = workflow_updates.carry(context, update, _unconsumed_signals(context, update, message))
     carried = recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
     input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     assert input_frame is not None, "a running invocation has its input"
@@ -89,7 +95,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     update.unsent, update.unsent_keys = [], []
     for signal in signals:
         update.notify(context, key_of(signal), MessageType.SIGNAL, signal.SerializeToString())
-        if signal.HasField("signal_name"):
+        if signal.HasField("signal_name") and not signal.HasField("update"):
             update.count_signal(context)
     if any(signal.signal_id == SIGNAL_CANCEL for signal in signals):
         left_calls.cancel_all(context, update)
@@ -103,7 +109,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
 def _unconsumed_signals(
     context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint
 ) -> list[pb.Notification]:
-    """Return the named signals and cancellations that the handler has not consumed.
+    """Return the named signals and cancellations that the handler has not consumed, and all updates.
 
     Awakeables are dropped, since the code that waited for them has ended.
     """
@@ -120,6 +126,8 @@ def _unconsumed_signals(
                 cancels -= 1
             else:
                 found.append(signal)
+        elif signal.HasField("update"):
+            found.append(signal)
         elif signal.HasField("signal_name"):
             name = signal.signal_name
             if seen[name] >= message.signals.get(name, 0) or (name, seen[name]) in unread:

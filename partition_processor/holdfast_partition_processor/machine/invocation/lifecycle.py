@@ -27,7 +27,7 @@ from holdfast_partition_processor.machine.invocation import (
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
-from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.invocation.update import EVENT_CHARACTERS_MAX, InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.limits import hold_release, permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
@@ -72,10 +72,13 @@ _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
 
-def create(context: ApplyContext, command: Invoke) -> None:
-    """Create an invocation with its input as journal entry 0, and run it unless it is delayed, queued or limited."""
+def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) -> None:
+    """Create an invocation with its input as journal entry 0, and run it unless it is delayed, queued or limited.
+
+    An update, which never runs, has the ``status`` INBOXED.
+    """
     target = command.target
-    status, inbox_sequence = _INVOKED, 0
+    inbox_sequence = 0
     if command.execute_at_ms > context.now_ms:
         status = Status.SCHEDULED
         context.set_timer(command.execute_at_ms, t.timer(TimerKind.START, command.id))
@@ -402,6 +405,8 @@ def finish(
     context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, failure is not None))
     for sink in row.sinks:
         context.respond(sink, value, failure)
+    if row.updates:
+        _fail_updates(context, update, failure)
     if row.status is not _INVOKED or update.sleeps > 0:
         drop_pending(context, update)
     if row.awaits_events:
@@ -425,6 +430,23 @@ def finish(
         retention.remove(context, update)
     if is_exclusive and row.status not in _BEFORE_LOCK:
         release_object(context, update.object, update.id)
+
+
+def waiting_update(context: ApplyContext, update_id: bytes) -> InvocationUpdate | None:
+    """Load an update that its run's row lists. Return None if it was killed meanwhile."""
+    update = load(context, update_id)
+    return update if update is not None and update.row.is_waiting_update else None
+
+
+def _fail_updates(context: ApplyContext, run: InvocationUpdate, cause: Failure | None) -> None:
+    """Fail the updates that a workflow's run has not answered when it ends; see `workflow_updates`."""
+    target = run.row.target
+    how = "" if cause is None else f" ({cause.message[:EVENT_CHARACTERS_MAX]})"
+    failure = Failure(409, f"the run of {target.service}/{target.key} has ended without answering this update{how}")
+    for update_id in run.row.updates:
+        if (update := waiting_update(context, update_id)) is not None:
+            finish(context, update, None, failure)
+    run.row = replace(run.row, updates=())
 
 
 def release_object(context: ApplyContext, object_group: bytes, invocation_id: bytes) -> None:
@@ -472,7 +494,7 @@ def drop_pending(context: ApplyContext, update: InvocationUpdate) -> None:
     row = update.row
     if row.status is Status.SCHEDULED:
         context.drop_timer(row.execute_at_ms, t.timer(TimerKind.START, row.id))
-    elif row.status is Status.INBOXED:
+    elif row.status is Status.INBOXED and row.target.type is _EXCLUSIVE:
         locks.leave_inbox(context, update.object, row.inbox_sequence)
     elif row.status is Status.BACKING_OFF:
         _drop_retry(context, row)

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle
+from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import (
     failure_message,
@@ -74,6 +74,10 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     if command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None:
         context.reply(command.request, Outcome.APPENDED)
         return
+    if command.start is not None:
+        workflow_updates.start_if_absent(context, command.start)
+    if command.sink is not None:
+        context.respond(command.sink, None, _undeliverable(load(context, command.id)))
     update = _recipient(context, command)
     if update is None:
         return
@@ -87,10 +91,21 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     lifecycle.save_and_wake(context, update)
 
 
+def _undeliverable(run: InvocationUpdate | None) -> c.Failure | None:
+    """Return why a workflow key can't receive a signal, or None if it can."""
+    if run is None:
+        return c.Failure(404, "the workflow key has no run")
+    target = run.row.target
+    return workflow_updates.run_ended(target) if run.row.status is Status.COMPLETED else None
+
+
 def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     """End an invocation that has not started; otherwise append the cancel signal, and wake the handler to see it."""
     update = _recipient(context, command)
     if update is None:
+        return
+    if update.row.is_waiting_update:
+        context.reply(command.request, Outcome.INVALID, workflow_updates.CANNOT_CANCEL)
         return
     if not update.row.has_started:
         lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import topics
-from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping
+from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import holds, permits
 from holdfast_partition_processor.machine.objects import promises, state_expiry
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Failure, TimerFired
+from holdfast_partition_processor.model.command import Failure, HandlerType, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.framing import MessageType
@@ -88,6 +88,8 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
     if update is None:
         return
     match kind, update.row.status:
+        case TimerKind.START, Status.SCHEDULED if update.row.target.type is HandlerType.WORKFLOW_UPDATE:
+            workflow_updates.deliver(context, update)
         case TimerKind.START, Status.SCHEDULED:
             lifecycle.admit(context, update)
         case TimerKind.RETRY, Status.BACKING_OFF if update.row.attempt == extra:

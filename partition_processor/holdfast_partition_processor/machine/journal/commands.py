@@ -9,21 +9,27 @@ An *awakeable* is a future that a handler creates, and that another party comple
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from google.protobuf.message import Message
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import references, step_failures
+from holdfast_partition_processor.machine.invocation import references, step_failures, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.notification import completion, failure_of
 from holdfast_partition_processor.machine.journal.plain_commands import Output, StateWrite
 from holdfast_partition_processor.machine.journal.step_results import StepResult
-from holdfast_partition_processor.machine.journal.validation import CallMessage, attached_id, awakeable, invocation_id
+from holdfast_partition_processor.machine.journal.validation import (
+    CallMessage,
+    attached_id,
+    awakeable,
+    check_start,
+    invocation_id,
+)
 from holdfast_partition_processor.machine.limits import hold_release, holds, step_permits
 from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
@@ -41,7 +47,7 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of
+from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, workflow_id
 from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
@@ -49,6 +55,7 @@ from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.workflow_messages import split_start
 
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 _CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
@@ -202,6 +209,8 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     if resolved is None:
         raise _invalid_call(message, f"{message.service_name}/{message.handler_name} was not resolved")
     target = resolved.target
+    if resolved.start is not None:
+        check_start("Call", message.headers)
     has_needless_key = target.type is _WORKFLOW_RUN and message.HasField("idempotency_key")
     if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
         raise _invalid_call(message, "a workflow runs once per key, a call to it takes no idempotency key")
@@ -259,7 +268,25 @@ def call(
             deployment=resolved.deployment,
             reruns_failed=resolved.reruns_failed,
             follows_reset=bool(update.row.resets),
+            start=None if resolved.start is None else _start(update, resolved, headers),
         )
+    )
+
+
+def _start(caller: InvocationUpdate, resolved: ResolvedCall, headers: Sequence[pb.Header]) -> Invoke:
+    """Return the call of the run that an update or a signal with these headers starts."""
+    run = resolved.start
+    assert run is not None, "the message starts a run"
+    passed, body = split_start(headers)  # They have passed `check_start`.
+    return Invoke(
+        id=invocation_id_of(run.target, None, b""),
+        target=run.target,
+        input=resolved.trace + pb.InputCommandMessage(headers=passed, value=pb.Value(content=body)).SerializeToString(),
+        by=_BY_SERVICE,
+        by_id=caller.id,
+        completion_retention_ms=run.completion_retention_ms,
+        journal_retention_ms=run.journal_retention_ms,
+        flow=run.flow,
     )
 
 
@@ -305,6 +332,21 @@ def _send_signal(context: ApplyContext, update: InvocationUpdate, message: pb.Se
     context.send(NotifySignal(target, notification.SerializeToString()))
 
 
+def signal_workflow(
+    context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: pb.SignalWorkflowCommandMessage
+) -> None:
+    """Append a SignalWorkflow command to the journal, and send its signal."""
+    resolved = frame.resolved
+    start = None if resolved is None or resolved.start is None else _start(update, resolved, message.headers)
+    update.append_command(context, frame.type, frame.body)
+    if message.HasField("failure"):
+        signal = pb.Notification(signal_name=message.name, failure=message.failure)
+    else:
+        signal = pb.Notification(signal_name=message.name, value=message.value)
+    run, sink = workflow_id(message.service_name, message.key), _sink(update, M.SIGNAL_WORKFLOW, message)
+    context.send(NotifySignal(run, signal.SerializeToString(), sink=sink, start=start))
+
+
 def _complete_awakeable(
     context: ApplyContext, update: InvocationUpdate, message: pb.CompleteAwakeableCommandMessage
 ) -> None:
@@ -338,6 +380,7 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.GET_INVOCATION_OUTPUT: _get_output,
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
     M.WITHDRAW_EVENT_WAIT: waits.withdraw,
+    M.ANSWER_UPDATE: workflow_updates.answer,
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
 }

@@ -34,6 +34,7 @@ from holdfast_partition_processor.machine.journal.commands import (
     apply_call,
     apply_proposal,
     complete_promise,
+    signal_workflow,
 )
 from holdfast_partition_processor.machine.journal.validation import (
     RECURRING,
@@ -160,6 +161,7 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.COMPLETE_PROMISE: complete_promise,
     MessageType.PUBLISH_EVENT: waits.publish,
     MessageType.AWAIT_EVENT: waits.await_event,
+    MessageType.SIGNAL_WORKFLOW: signal_workflow,
     MessageType.SET_ATTRIBUTES: _attributes,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
         context, update, report

@@ -15,7 +15,7 @@ for keys, and a *limit key* selects a narrower limit within a scope.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias
 
@@ -48,6 +48,7 @@ from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, completion_fields
+from holdfast_proto.workflow_messages import START_HEADER, split_start
 
 CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
 AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage
@@ -174,6 +175,19 @@ def _check_send_signal(name: str, message: pb.SendSignalCommandMessage) -> None:
     invocation_id(name, message.target_invocation_id)
 
 
+def _check_signal_workflow(name: str, message: pb.SignalWorkflowCommandMessage) -> None:
+    _check_result(name, message)
+    check_length(name, "the signal's name", len(message.name.encode()), SIGNAL_NAME_BYTES_MAX)
+    check_start(name, message.headers)
+
+
+def check_start(name: str, headers: Sequence[pb.Header]) -> None:
+    try:
+        split_start(headers)
+    except ValueError as error:
+        raise InvalidFrame(f"{name}: the header {START_HEADER} can't be decoded: {error}") from None
+
+
 def _check_complete_awakeable(name: str, message: pb.CompleteAwakeableCommandMessage) -> None:
     _check_result(name, message)
     awakeable(name, message.awakeable_id)
@@ -249,6 +263,7 @@ _WRITERS = (
     "state is written by exclusive handlers of virtual objects and by a workflow's run only",
 )
 _WORKFLOW = (frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}), "only workflows have promises")
+_RUN = (frozenset({HandlerType.WORKFLOW_RUN}), "only a workflow's run answers updates")
 _EVERY_HANDLER = (frozenset(HandlerType), "")
 
 _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType], str]]] = {
@@ -271,6 +286,8 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.ATTACH_INVOCATION: (attached_id, _EVERY_HANDLER),
     M.GET_INVOCATION_OUTPUT: (attached_id, _EVERY_HANDLER),
     M.COMPLETE_AWAKEABLE: (_check_complete_awakeable, _EVERY_HANDLER),
+    M.ANSWER_UPDATE: (_check_result, _RUN),
+    M.SIGNAL_WORKFLOW: (_check_signal_workflow, _EVERY_HANDLER),
     M.SET_ATTRIBUTES: (attributes.check, _EVERY_HANDLER),
     M.APPEND_LIST: (_check_append, _WRITERS),
     M.TRIM_LIST: (_check_trim, _WRITERS),

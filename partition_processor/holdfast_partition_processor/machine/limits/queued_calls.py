@@ -22,6 +22,7 @@ from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import YieldPermits
+from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
@@ -49,7 +50,10 @@ def apply_queued_call_found(context: ApplyContext, command: c.QueuedCallFound) -
 
 def _awaited(context: ApplyContext, update: InvocationUpdate) -> list[bytes]:
     """Return the invocations that ``update`` waits for."""
-    if update.row.status is Status.INBOXED:
+    found: list[bytes | None]
+    if update.row.is_waiting_update:
+        found = [workflow_id(update.row.target.service, update.row.target.key or "")]
+    elif update.row.status is Status.INBOXED:
         found = [locks.holder(context, update.row.target)]
     else:
         found = [

@@ -53,7 +53,7 @@ WORKFLOW_REFUSED = (
     "its state and promises, and then start it again"
 )
 _INDEX_0, _INDEX_1 = bytes(4), (1).to_bytes(4, "big")
-_WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED})
+_WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED, c.HandlerType.WORKFLOW_UPDATE})
 
 
 def lost_calls(storage: Storage, row: Invocation, keep_through: int) -> Iterator[pb.CallCommandMessage]:

@@ -395,6 +395,12 @@ class Journal:
         self.check()
         self._create_signals().wait_for_name(name, waiter, self.delivered)
 
+    def updates(self, waiter: Waiter) -> deque[pb.Notification]:
+        """Pass all further updates to ``waiter``, and return those that were delivered before."""
+        signals = self._create_signals()
+        signals.updates = waiter
+        return signals.early_updates
+
     def take_checkpoint(self, content: bytes) -> None:
         """Stop this attempt. The next one starts with ``content`` as its input and an otherwise empty journal."""
         self.check_all_issued(ends=True)
@@ -500,7 +506,8 @@ class Journal:
 
     def unread_signals(self) -> Counter[str]:
         """Count, by name, the signals that have arrived and that the handler has not read."""
-        unread = Counter(each.signal_name for each in self._queued_signals() if each.signal_name)
+        queued = [each for each in self._queued_signals() if not each.HasField("update")]
+        unread = Counter(each.signal_name for each in queued if each.signal_name)
         return unread if self.signals is None else unread + self.signals.unread()
 
     def _queued_signals(self) -> list[pb.Notification]:

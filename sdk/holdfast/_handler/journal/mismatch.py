@@ -36,6 +36,8 @@ _NAMES = {
     M.ATTACH_INVOCATION: "attach",
     M.GET_INVOCATION_OUTPUT: "get output",
     M.COMPLETE_AWAKEABLE: "complete awakeable",
+    M.ANSWER_UPDATE: "answer update",
+    M.SIGNAL_WORKFLOW: "signal",
     M.SET_ATTRIBUTES: "set attributes",
     M.APPEND_LIST: "append to list",
     M.TRIM_LIST: "trim list",
@@ -58,9 +60,15 @@ _IGNORED_FIELDS = {
     M.AWAIT_EVENT: ("timeout_ms", "until_ms", "since_ms"),
     M.ACQUIRE_PERMIT: ("limit", "timeout_ms", "indexes"),
     M.RELEASE_PERMIT: ("steps", "awaited", "calls"),
+    M.ANSWER_UPDATE: ("failure",),
 }
 """Fields that may differ on replay: absolute times, purely informational attributes, and what only the node reads."""
-_WITH_HEADERS = (pb.CallCommandMessage, pb.OneWayCallCommandMessage, pb.PublishEventCommandMessage)
+_WITH_HEADERS = (
+    pb.CallCommandMessage,
+    pb.OneWayCallCommandMessage,
+    pb.PublishEventCommandMessage,
+    pb.SignalWorkflowCommandMessage,
+)
 _FAILURES: dict[type, str] = {
     pb.SendSignalCommandMessage: "failure",
     pb.CompleteAwakeableCommandMessage: "failure",
@@ -104,7 +112,8 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
     if calls := [each for each in (before, now) if isinstance(each, _WITH_HEADERS)]:
         drop_varying_headers(*calls)
         for call in calls:
-            call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
+            if not isinstance(call, pb.SignalWorkflowCommandMessage):
+                call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
     if isinstance(before, pb.AppendListCommandMessage) and isinstance(now, pb.AppendListCommandMessage) and value:
         is_complete = before.key == now.key and len(before.items) == len(now.items)
         items = zip(before.items, now.items, value, strict=False)
@@ -152,6 +161,8 @@ def _value_field(command: Message) -> tuple[Any, str]:
         case pb.CompletePromiseCommandMessage() if command.HasField("completion_value"):
             return command.completion_value, "content"
         case pb.SendSignalCommandMessage() | pb.CompleteAwakeableCommandMessage() if command.HasField("value"):
+            return command.value, "content"
+        case pb.AnswerUpdateCommandMessage() | pb.SignalWorkflowCommandMessage() if command.HasField("value"):
             return command.value, "content"
         case _:
             return None, ""

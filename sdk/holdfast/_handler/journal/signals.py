@@ -23,6 +23,7 @@ from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
@@ -122,7 +123,7 @@ class _Source(msgspec.Struct, eq=False):
 class Signals:
     """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
-    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named")
+    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named", "early_updates", "updates")
 
     def __init__(self, is_lazy: bool) -> None:
         self._is_lazy = is_lazy
@@ -130,10 +131,18 @@ class Signals:
         self._early_awakeables: dict[int, pb.Notification] = {}
         self._named: dict[str, NamedSignals] = {}
         self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
+        self.updates: Waiter | None = None
+        """Receives the signals that are updates, once the run has asked for them."""
+        self.early_updates: deque[pb.Notification] = deque()
 
     def deliver(self, signal: pb.Notification) -> None:
         """Deliver a signal to its waiter, or buffer it."""
-        if not signal.HasField("signal_id"):
+        if signal.HasField("update"):
+            if self.updates is None:
+                self.early_updates.append(signal)
+            else:
+                self.updates.complete(signal)
+        elif not signal.HasField("signal_id"):
             self._of_name(signal.signal_name).add_signal(signal)
         elif (awakeable := self._awakeables.pop(signal.signal_id, None)) is not None:
             awakeable.complete(signal)
@@ -166,12 +175,13 @@ class Signals:
                 yield waiter
         for named in self._asked.values():
             yield from named.awaited()
+        if self.updates is not None and self.updates.awaited:
+            yield self.updates
 
     def awaited_ids(self) -> SignalIds:
         indexes = [index for index, waiter in self._awakeables.items() if waiter.awaited] if self._awakeables else ()
-        if not self._asked:
-            return tuple(indexes), ()
-        return tuple(indexes), tuple(name for name, named in self._asked.items() if named.awaited())
+        names = tuple(name for name, named in self._asked.items() if named.awaited()) if self._asked else ()
+        return tuple(indexes), (*names, UPDATE_SIGNAL) if self.updates is not None and self.updates.awaited else names
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which named signals the handler has awaited or inspected since they arrived."""

@@ -25,11 +25,19 @@ from holdfast._handler.newer_fields import checking_fields
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop
-from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
+from holdfast._handler.runners.runner import (
+    Background,
+    DurableFuture,
+    Outcome,
+    SignalFuture,
+    check_bool,
+    check_eq,
+    check_str,
+)
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
-from holdfast.errors import Cancelled, NotDurable
+from holdfast.errors import AttemptStopped, Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
 
@@ -55,6 +63,7 @@ class AsyncRunner:
         "_main",
         "_must_yield",
         "_newer_fields",
+        "background",
         "outcome",
     )
 
@@ -78,6 +87,7 @@ class AsyncRunner:
         self._ending: Outcome | None = None  # How the main task has ended, while the handler winds down.
         self._awaits_cancel = False  # The handler has failed, and ends by a cancellation that is still queued.
         self.outcome: Outcome | None = None
+        self.background: Background | None = None
 
     @property
     def is_blocked(self) -> bool:
@@ -118,6 +128,12 @@ class AsyncRunner:
         future.number = loop.last_number = loop.last_number + 1
         return future
 
+    def guarded_future(self) -> GuardedFuture[Any]:
+        loop = self._loop
+        future: GuardedFuture[Any] = GuardedFuture(loop=loop)  # type: ignore[abstract]
+        future.number = loop.last_number = loop.last_number + 1
+        return future
+
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
         self._main = self._loop.start(function(*args, **kwargs), variables)
 
@@ -137,6 +153,10 @@ class AsyncRunner:
             if loop.ready:
                 loop.run()
             while not (main.done() and self._wind_down(main)):
+                background = self.background
+                if background is not None and not (loop.paused or journal.failure) and background.advance():
+                    loop.run()
+                    continue
                 if not journal.notifications or loop.paused or journal.failure is not None:
                     break
                 if journal.known_left and self._must_yield():
@@ -154,6 +174,10 @@ class AsyncRunner:
                 main.exception()  # Retrieve the error, or asyncio would report it a second time.
         except BusyLoop as busy_loop:
             self.outcome = Outcome(error=_busy_loop_error(main, busy_loop))
+        except (Exception, AttemptStopped) as error:
+            if self.background is None:
+                raise
+            self.outcome = Outcome(error=error)
         finally:
             journal.owner = 0
         if self.outcome is None:
@@ -183,7 +207,7 @@ class AsyncRunner:
         journal, calls = self._journal, self._calls
         outcome = self._ending or self._ended(main)
         del main  # as in `run`
-        if self._loop.paused:
+        if self._loop.paused or (self.background is not None and self._awaits_background(self.background, outcome)):
             self._ending = outcome
             return False
         if journal.failure is None and (
@@ -197,6 +221,14 @@ class AsyncRunner:
                 return False
         self.outcome = outcome
         return True
+
+    def _awaits_background(self, background: Background, outcome: Outcome) -> bool:
+        """Return whether the end of the handler waits for an update that has begun. A cancellation interrupts that."""
+        journal = self._journal
+        background.close()
+        if journal.failure is not None or is_retried(outcome, journal) or not background.is_busy():
+            return False
+        return journal.cancels == journal.cancel_requested and (bool(journal.notifications) or not self._is_stuck())
 
     def _has_ended_work(self) -> bool:
         """Cancel the tasks and calls that must not outlive the handler, and return whether that is complete."""
@@ -234,6 +266,9 @@ class AsyncRunner:
         ended = self.outcome is not None
         # Break the reference cycle: error, handler frames, context, this runner.
         self._main = self.outcome = self._ending = self._cancellation = None
+        if self.background is not None:
+            self.background.close()
+            self.background = None
         self._journal.close()
         if self._calls.calls:
             self._calls.close()
@@ -338,6 +373,18 @@ class AsyncFuture(_Future[T]):
 
     def __eq__(self, other: object) -> bool:
         return check_eq(self, other, "await")
+
+
+class GuardedFuture(AsyncFuture[T]):
+    """A future that no notification completes, and whose owner may postpone its cancellation, as a task can."""
+
+    postpones_cancel: Callable[[Any], bool] | None = None
+    """Takes the message of a cancellation, and returns whether the owner will carry that out later."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        if not self.done() and self.postpones_cancel is not None and self.postpones_cancel(msg):
+            return True
+        return super().cancel(msg)
 
 
 class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):

@@ -181,8 +181,31 @@ def _adjacent_operation(frame: FrameType, direction: int) -> str:
 _IGNORED_OPERATIONS = ("CACHE", "COPY", "PRECALL", "TO_BOOL", "NOP", "EXTENDED_ARG")
 
 
+class Background(Protocol):
+    """Work that a runner does whenever its handler is blocked: the updates of a workflow's run."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a notification has given `advance` something to do. This runs none of the user's code."""
+        ...
+
+    def is_busy(self) -> bool:
+        """Return whether a piece of work has begun and not ended. Raises its error, if that fails the attempt."""
+        ...
+
+    def advance(self) -> bool:
+        """Do or begin one piece of work, and return whether there was any. Raises like `is_busy`."""
+        ...
+
+    def close(self) -> None:
+        """Begin no more work, because the handler has ended."""
+        ...
+
+
 class Runner(Protocol):
     """Runs one handler until it blocks, delivers one notification, and repeats."""
+
+    background: Background | None
 
     @property
     def outcome(self) -> Outcome | None:

@@ -28,7 +28,15 @@ from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.newer_fields import checking_fields
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.runners.ending import as_cancelled, is_retried
-from holdfast._handler.runners.runner import DurableFuture, Outcome, SignalFuture, check_bool, check_eq, check_str
+from holdfast._handler.runners.runner import (
+    Background,
+    DurableFuture,
+    Outcome,
+    SignalFuture,
+    check_bool,
+    check_eq,
+    check_str,
+)
 from holdfast._handler.threads import Job, WorkerThreads
 from holdfast._values.wire import VOID, Decode, decode_invocation_id, decode_none
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable, Suspended
@@ -61,6 +69,7 @@ class ThreadRunner:
         "_threads",
         "_wake",
         "_yielded",
+        "background",
         "newer_fields",
         "outcome",
     )
@@ -93,6 +102,7 @@ class ThreadRunner:
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
+        self.background: Background | None = None
 
     @property
     def is_blocked(self) -> bool:
@@ -151,7 +161,8 @@ class ThreadRunner:
             journal.deliver_next()
             if journal.cancel_requested and self._calls.are_ids_known:
                 self._cancel()
-            if self._interruption is not None or (self._awaits is not None and self._awaits.done()):
+            is_due = self.background is not None and not self._is_shielding and self.background.is_due
+            if is_due or self._interruption is not None or (self._awaits is not None and self._awaits.done()):
                 self._state = _State.RUNNING
                 self._wake.release()
                 return
@@ -213,6 +224,8 @@ class ThreadRunner:
                 outcome = Outcome(value=function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 - it is handed to the attempt
                 outcome = Outcome(error=error)
+            if self.background is not None:
+                self.background.close()
             self.outcome = self._wind_down(outcome) if self._calls.calls and journal.failure is None else outcome
         except Suspended:
             pass  # The attempt has already ended, so the outcome is not needed.
@@ -221,6 +234,7 @@ class ThreadRunner:
         except BaseException as error:  # noqa: BLE001 - sys.exit() in a handler must not end the thread
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
         finally:
+            self.background = None  # It forms a reference cycle.
             journal.leave()
             outcome = None  # The traceback of its error holds this frame.
 
@@ -251,9 +265,20 @@ class ThreadRunner:
             raise interruption
 
     def wait(self, future: BlockingFuture[Any]) -> None:
-        """Block until ``future`` is done."""
+        """Block until ``future`` is done. The background work is done meanwhile, in this thread."""
+        self._journal.check()
+        background = self.background
+        if background is None or self._is_shielding:
+            self._block(future)
+            return
+        while not future.done():
+            if not background.advance():
+                if isinstance(future, SignalFuture) and future.source is not None:
+                    future.source.expect(future)  # It was not awaited while an update waited.
+                self._block(future)
+
+    def _block(self, future: BlockingFuture[Any]) -> None:
         journal = self._journal
-        journal.check()
         self._awaits = future
         journal.leave()
         self._threads.on_loop(self._thread_blocked)

@@ -1,0 +1,141 @@
+"""Updates: calls that the run of a workflow answers, instead of a handler of their own.
+
+::
+
+    update    Invoke ──▶ INBOXED ─────────────────────────────────▶ COMPLETED
+                           │ a signal with the update's id             ▲ AnswerUpdate, or the end of the run
+    run       | ... | signal "(update)" | Run | done | AnswerUpdate | ...
+
+An update is an invocation, so it has an id, an idempotency key, a retention and callers like any other, but it never
+has an attempt. It is in the partition of its run, whose row lists it until it is answered. `lifecycle.finish` fails
+those that are left when the run ends.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal.notification import failure_of, named_signal_key
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER_BYTES, MessageType
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
+
+CANNOT_CANCEL = (
+    "the run has received this update and may be applying it, so it can't be cancelled; it ends with the run's answer, "
+    "or with the run"
+)
+_SIGNAL_KEY = named_signal_key(UPDATE_SIGNAL)
+_INDEX_0 = bytes(4)
+
+
+def run_ended(target: c.Target) -> c.Failure:
+    """Return the failure of a message that comes after the end of its workflow's run."""
+    return c.Failure(409, f"the run of {target.service}/{target.key} has ended")
+
+
+def start_if_absent(context: ApplyContext, start: c.Invoke) -> None:
+    """Start a workflow's run, unless its key has one. A run that has ended counts until its retention ends."""
+    if start.target.type is not c.HandlerType.WORKFLOW_RUN or len(start.id) != INVOCATION_ID_BYTES:
+        return  # A log may hold any command.
+    run = load(context, start.id)
+    if run is not None and retention.is_expired(run.row, context.now_ms):
+        retention.purge(context, run)
+    elif run is not None:
+        return
+    lifecycle.create(context, start)
+
+
+def accept(context: ApplyContext, command: c.Invoke) -> None:
+    """Create a new update's invocation, and deliver it unless it is delayed."""
+    if command.start is not None:
+        start_if_absent(context, command.start)
+    if command.flow is not None:  # Limits count attempts, and it has none.
+        command = replace(command, flow=None)
+    lifecycle.create(context, command, Status.INBOXED)
+    if command.execute_at_ms <= context.now_ms:
+        update = load(context, command.id)
+        assert update is not None, "its row was just stored"
+        deliver(context, update)
+
+
+def deliver(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Append an update to the journal of its run, or else fail it."""
+    target = update.row.target
+    run = load(context, workflow_id(target.service, target.key or ""))
+    try:
+        signal = _signal_of(context, update)
+    except DecodeError as error:
+        _refuse(context, update, c.Failure(400, f"the input of the update can't be decoded: {error}"))
+        return
+    if run is None or not retention.is_workflow(run.row) or retention.is_expired(run.row, context.now_ms):
+        _refuse(context, update, c.Failure(404, f"workflow {target.service}/{target.key} has no run"))
+    elif run.row.status is Status.COMPLETED:
+        _refuse(context, update, run_ended(target))
+    elif len(run.row.updates) >= UPDATES_WAITING_MAX:
+        message = f"{UPDATES_WAITING_MAX} updates wait for {target.service}/{target.key}, which is the limit"
+        _refuse(context, update, c.Failure(429, message))
+    elif len(signal) > FRAME_BYTES_MAX:
+        _refuse(context, update, c.Failure(413, f"the update has {len(signal)} bytes, the limit is {FRAME_BYTES_MAX}"))
+    else:
+        if update.row.status is Status.SCHEDULED:
+            update.save(context, Status.INBOXED)
+        run.row = replace(run.row, updates=(*run.row.updates, update.id))
+        run.notify(context, _SIGNAL_KEY, MessageType.SIGNAL, signal)
+        lifecycle.save_and_wake(context, run)
+
+
+def _signal_of(context: ApplyContext, update: InvocationUpdate) -> bytes:
+    frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
+    assert frame is not None, "an invocation that has not ended has its input"
+    entry = pb.InputCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+    headers = [header for header in entry.headers if header.key != START_HEADER]
+    request = pb.UpdateRequest(id=update.id, handler=update.row.target.handler, headers=headers)
+    return pb.Notification(signal_name=UPDATE_SIGNAL, value=entry.value, update=request).SerializeToString()
+
+
+def _refuse(context: ApplyContext, update: InvocationUpdate, failure: c.Failure) -> None:
+    """Fail an update that no run has received. Its idempotency key stays free, so that its caller can try again."""
+    row = update.row
+    if row.idempotency_key is not None:  # A request that has lost its leader must still find the row.
+        kept_ms = max(row.journal_retention_ms, row.completion_retention_ms)
+        update.row = replace(row, completion_retention_ms=0, journal_retention_ms=kept_ms)
+    lifecycle.finish(context, update, None, failure)
+
+
+def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdateCommandMessage) -> None:
+    """End an update with its run's answer, unless it has ended in another way."""
+    if message.update_id not in run.row.updates:
+        return
+    run.row = replace(run.row, updates=tuple(each for each in run.row.updates if each != message.update_id))
+    update = lifecycle.waiting_update(context, message.update_id)
+    if update is None:
+        return
+    if message.HasField("failure"):
+        output, value, failure = pb.OutputCommandMessage(failure=message.failure), None, failure_of(message.failure)
+    else:
+        output, value, failure = pb.OutputCommandMessage(value=message.value), message.value.content, None
+    update.output_index = update.length
+    update.append_command(context, MessageType.OUTPUT, output.SerializeToString())
+    lifecycle.finish(context, update, value, failure)
+
+
+def carry(context: ApplyContext, run: InvocationUpdate, signals: list[pb.Notification]) -> list[pb.Notification]:
+    """Return the ``signals`` that a checkpoint delivers again: of the updates among them, those that still wait.
+
+    An id is used again when an idempotency key has expired, so only the latest signal with it counts.
+    """
+    waiting = tuple(each for each in run.row.updates if lifecycle.waiting_update(context, each) is not None)
+    if waiting != run.row.updates:
+        run.row = replace(run.row, updates=waiting)
+    latest = {signal.update.id: index for index, signal in enumerate(signals) if signal.HasField("update")}
+    kept = {latest.get(each) for each in waiting}
+    return [signal for index, signal in enumerate(signals) if index in kept or not signal.HasField("update")]

@@ -1,0 +1,375 @@
+"""Implements ``ctx.handle_updates``: a workflow's run applies updates to its variables, and answers them.
+
+::
+
+    signal ──▶ arrived ──▶ decode, validate ──▶ the update's function ──▶ AnswerUpdate: its result or its error
+                                  └───────────────────────────────────▶ AnswerUpdate: rejected
+
+The runner calls `Updates.advance` whenever the run is blocked, before it delivers the next notification. So an update
+begins at the same point in each replay, never between two statements of the run that have no wait between them, and
+only after the one before it has ended. The node keeps the updates that have no answer, also across a checkpoint.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context as Variables
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from holdfast._handler.clock import HandlerClock
+from holdfast._handler.diagnostics.failure import final_cause
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.interception import Interception
+from holdfast._handler.invocation import Invocation
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.newer_fields import ForeignValue, check_fields
+from holdfast._handler.runners.async_runner import AsyncRunner, GuardedFuture
+from holdfast._handler.runners.runner import DurableFuture, Runner
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values import wire
+from holdfast.codec import CODED_HEADER
+from holdfast.context import Context
+from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.handler import HandlerDefinition
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType
+from holdfast_proto.identifiers import encode_invocation_id
+
+logger = SdkLogger()
+
+CURRENT_UPDATE: ContextVar[pb.UpdateRequest | None] = ContextVar("holdfast_update", default=None)
+"""The update whose function is running in this context."""
+_OF_THE_RUN = (UsageError, NotDurable, RetryableError, ForeignValue)
+"""The errors that fail the run's attempt rather than the update. No input causes them, and other code can go on."""
+_ANSWER = MessageType.ANSWER_UPDATE
+Arguments = tuple[list[Any], dict[str, Any]]
+
+
+def headers_of(request: pb.UpdateRequest) -> dict[str, str]:
+    return {header.key: header.value for header in request.headers if header.key != CODED_HEADER}
+
+
+class _Handling(msgspec.Struct, eq=False):
+    """One call of ``ctx.handle_updates`` whose future is not done. It is also the `Waiter` of its timer."""
+
+    variables: Any
+    until: Callable[[], object] | None
+    future: DurableFuture[bool]
+    context: Variables
+    cancels: int  # `Journal.cancels` when it began.
+    is_timed_out: bool = False
+    stop: Callable[[], object] | None = None  # Cancels the future. Set if that was asked for during an update.
+
+    @property
+    def awaited(self) -> bool:
+        return not self.future.done()
+
+    def complete(self, notification: pb.Notification) -> None:
+        self.is_timed_out = True
+
+    def fail(self, error: BaseException) -> None:
+        self.future.fail(error)
+
+    def release(self) -> None:
+        """Break the reference cycle with the future."""
+        if isinstance(self.future, GuardedFuture):
+            self.future.postpones_cancel = None
+
+
+class Updates:
+    """The updates of one attempt of a workflow's run. It is the runner's `Background`, and a `Waiter`."""
+
+    def __init__(
+        self, context: Context, run: HandlerDefinition, invocation: Invocation, journal: Journal, runner: Runner
+    ) -> None:
+        self._context = context
+        self._run = run
+        self._invocation = invocation
+        self._journal = journal
+        self._runner = runner
+        self._arrived: deque[pb.Notification] = journal.updates(self)
+        self._handlings: list[_Handling] = []
+        self._current: pb.UpdateRequest | None = None  # The update that has begun and has no answer.
+        self._task: asyncio.Task[None] | None = None  # Its task, if it has one, until `is_busy` has seen it end.
+
+    def handle(
+        self, variables: Any, until: Callable[[], object] | None, timeout_ms: int | None, clock: HandlerClock
+    ) -> DurableFuture[bool]:
+        """Begin to apply updates to ``variables``, and return the future of the end. Raises UsageError."""
+        if CURRENT_UPDATE.get() is not None:
+            raise UsageError(f"ctx.handle_updates is for the run itself, not for one of its updates, in {caller()}")
+        if until is not None and not callable(until):
+            raise UsageError(f"until must be a function, as in `until=lambda: cart.is_closed`, in {caller()}")
+        for update in self._run.updates.values():
+            if (wanted := update.variables_class) is not None and not isinstance(variables, wanted):
+                raise UsageError(
+                    f"{update.path} is applied to a {wanted.__name__}, but ctx.handle_updates got a "
+                    f"{type(variables).__name__}, in {caller()}"
+                )
+        runner = self._runner
+        future: Any = runner.guarded_future() if isinstance(runner, AsyncRunner) else runner.future(wire.decode_none)
+        handling = _Handling(variables, until, future, copy_context(), self._journal.cancels)
+        if isinstance(runner, AsyncRunner):
+            future.postpones_cancel = partial(self._postpones_cancel, handling)
+        if timeout_ms is not None:
+            clock.sleep(timeout_ms, handling)
+        self._handlings.append(handling)
+        return handling.future
+
+    def _postpones_cancel(self, handling: _Handling, message: Any) -> bool:
+        """Let the current update end before a handling's future is cancelled: the run would go on beside it."""
+        if self._task is None:
+            return False
+        handling.stop = partial(handling.future.cancel, message)
+        if isinstance(sys.exception(), Cancelled):
+            self._task.cancel()
+        return True
+
+    def check_checkpoint(self) -> None:
+        """Raise UsageError if a checkpoint could interrupt an update, whether or not it does this time."""
+        if CURRENT_UPDATE.get() is not None:
+            raise UsageError(
+                f"an update can't take a checkpoint, because its caller would get no answer, in {caller()}: let the "
+                "run take it when ctx.handle_updates has ended"
+            )
+        may_wait = any(each.is_async or each.interceptors for each in self._run.updates.values())
+        if self._task is not None or (self._run.is_async and may_wait and self._is_open):
+            raise UsageError(
+                f"ctx.checkpoint could interrupt an update, in {caller()}: give ctx.handle_updates an `until` or a "
+                "`timeout`, and await it before the checkpoint"
+            )
+
+    # ---------------------------------------------------------------- for the journal
+
+    @property
+    def _is_open(self) -> bool:
+        return any(handling.awaited for handling in self._handlings)
+
+    @property
+    def awaited(self) -> bool:
+        return self._current is None and self._is_open
+
+    def complete(self, notification: pb.Notification) -> None:
+        self._arrived.append(notification)
+
+    def fail(self, error: BaseException) -> None:
+        for handling in self._handlings:
+            handling.fail(error)
+
+    # ---------------------------------------------------------------- for the runner
+
+    @property
+    def is_due(self) -> bool:
+        return self.awaited and (bool(self._arrived) or any(each.is_timed_out for each in self._handlings))
+
+    def is_busy(self) -> bool:
+        task = self._task
+        if task is not None and task.done():
+            self._task = None
+            if not task.cancelled():
+                task.result()
+            elif self._current is not None:  # It was cancelled before its first line.
+                self._answer(self._current, failure=_interrupted())
+        return self._current is not None
+
+    def advance(self) -> bool:
+        if self.is_busy() or self._journal.cancel_requested:
+            return False
+        if self._end_handlings():
+            return True
+        if not (self._handlings and self._arrived):
+            return False
+        handling = self._handlings[-1]
+        handling.context.copy().run(self._begin, self._arrived.popleft(), handling.variables)
+        return True
+
+    def close(self) -> None:
+        for handling in self._handlings:
+            handling.release()
+        self._handlings = []
+
+    def _end_handlings(self) -> bool:
+        """Complete the futures that are due, and return whether there were any. The run sees them before an update."""
+        has_ended = False
+        for handling in list(self._handlings):
+            future = handling.future
+            if future.done():
+                pass
+            elif handling.stop is not None:
+                handling.stop()
+            elif handling.cancels != self._journal.cancels:  # A run that is undoing its work takes no more.
+                future.cancel()
+            elif handling.until is not None and handling.context.copy().run(_holds, handling.until):
+                future.resolve(True)
+            elif handling.is_timed_out:
+                future.resolve(False)
+            else:
+                continue
+            handling.release()
+            self._handlings.remove(handling)
+            has_ended = True
+        return has_ended
+
+    # ---------------------------------------------------------------- one update
+
+    def _begin(self, signal: pb.Notification, variables: Any) -> None:
+        request = signal.update
+        CURRENT_UPDATE.set(request)
+        try:
+            update, (args, kwargs) = self._accept(signal, variables)
+        except _Rejected as rejected:
+            self._answer(request, failure=rejected.failure, rejected=True)
+            return
+        function: Callable[[], Any] = partial(update.function, self._context, variables, *args, **kwargs)
+        is_async = update.is_async
+        if update.interceptors:
+            own = encode_invocation_id(request.id)
+            call = msgspec.structs.replace(self._invocation, handler=update.name, id=own, _headers=headers_of(request))
+            is_async = self._run.is_async
+            function = Interception(update, call, args, kwargs).around(self._context, function, is_async)
+        self._current = request
+        if is_async:
+            self._task = asyncio.get_running_loop().create_task(self._apply_async(update, request, function))
+        else:
+            self._apply(update, request, function)
+
+    def _accept(self, signal: pb.Notification, variables: Any) -> tuple[HandlerDefinition, Arguments]:
+        """Return an update's handler and arguments. Raises _Rejected.
+
+        A replay takes the decision from the journal, so that a validator can change while runs are under way.
+        """
+        request, recorded = signal.update, self._journal.peek()
+        if recorded is not None and recorded[0] == _ANSWER:
+            answer = pb.AnswerUpdateCommandMessage.FromString(recorded[1])
+            if answer.rejected and answer.update_id == request.id:
+                raise _Rejected(answer.failure)
+        try:
+            update, (args, kwargs) = self._decode(signal)
+        except TerminalError as error:
+            if recorded is not None:
+                raise InvalidValue(f"this code can't read an update that the run has accepted: {error}") from None
+            raise _Rejected(wire.to_failure(error)) from None
+        if recorded is None and update.validator is not None:
+            self._validate(update, partial(update.validator, variables, *args, **kwargs))
+        return update, (args, kwargs)
+
+    def _decode(self, signal: pb.Notification) -> tuple[HandlerDefinition, Arguments]:
+        """Raises TerminalError for the caller, and DroppedField if another version must take the update."""
+        name, body = signal.update.handler, signal.value.content
+        update = self._run.updates.get(name)
+        if update is None:
+            raise TerminalError(f"the version that runs {self._invocation.path} has no update {name!r}", code=404)
+        if signal.HasField("failure"):  # The codec could not decode it.
+            raise TerminalError(f"input of {update.path} is not valid: {signal.failure.message}", code=400)
+        try:
+            args, kwargs = update.parameters.decode(body)
+        except Exception as error:  # noqa: BLE001 - a user's type may raise anything, and the caller gets it
+            raise TerminalError(f"input of {update.path} is not valid: {wire.text_of(error)}", code=400) from None
+        if fields := self._invocation.newer_fields:
+            check_fields(fields, body, update.parameters.as_body(args, kwargs))
+        return update, (args, kwargs)
+
+    def _validate(self, update: HandlerDefinition, validator: Callable[[], object]) -> None:
+        """Raises _Rejected."""
+        self._journal.leave()  # A replay skips the validator, so it must not issue commands.
+        try:
+            verdict = validator()
+        except TerminalError as error:
+            raise _Rejected(wire.to_failure(error)) from None
+        except NotDurable:
+            raise
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            message = wire.text_of(error) if type(error) is ValueError else wire.format_error(error)
+            raise _Rejected(wire.to_failure(TerminalError(message, code=400))) from None
+        finally:
+            self._journal.enter()
+        if verdict is False:
+            raise _Rejected(wire.to_failure(TerminalError(f"the validator of {update.path} refused it", code=400)))
+
+    def _apply(self, update: HandlerDefinition, request: pb.UpdateRequest, function: Callable[[], Any]) -> None:
+        cancels = self._journal.cancels
+        try:
+            value = function()
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            self._fail(update, request, error)
+        else:
+            self._succeed(update, request, value)
+        if self._journal.cancels != cancels and not self._journal.cancel_requested:
+            raise self._journal.cancellation()  # It was raised in the update, and is meant for the run.
+
+    async def _apply_async(
+        self, update: HandlerDefinition, request: pb.UpdateRequest, function: Callable[[], Any]
+    ) -> None:
+        try:
+            value = await function()
+        except asyncio.CancelledError:
+            self._answer(request, failure=_interrupted())
+            raise
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            self._fail(update, request, error)
+        else:
+            self._succeed(update, request, value)
+
+    def _succeed(self, update: HandlerDefinition, request: pb.UpdateRequest, value: Any) -> None:
+        try:
+            content = wire.write_value(update.output, value, f"the update was applied, but the result of {update.path}")
+            self._answer(request, content=content, value=value)
+        except TerminalError as error:  # It can't be serialised, or is too large.
+            self._answer(request, failure=wire.to_failure(error))
+
+    def _fail(self, update: HandlerDefinition, request: pb.UpdateRequest, error: Exception) -> None:
+        """Answer with the error of an update's function. A retry would not help, and would hold up the whole run."""
+        if isinstance(error, _OF_THE_RUN):
+            raise error
+        terminal = final_cause(error, self._journal.rules)
+        if terminal is None:
+            terminal = TerminalError(wire.format_error(error))
+            if not self._invocation.replaying:
+                extra = {"holdfast": (self._invocation, True)}
+                logger.error("update %s failed, and its run goes on", update.path, exc_info=error, extra=extra)
+        self._answer(request, failure=wire.to_failure(terminal))
+
+    def _answer(
+        self,
+        request: pb.UpdateRequest,
+        *,
+        content: bytes = b"",
+        value: Any = None,
+        failure: pb.Failure | None = None,
+        rejected: bool = False,
+    ) -> None:
+        message = pb.AnswerUpdateCommandMessage(update_id=request.id, name=request.handler, rejected=rejected)
+        if failure is not None:
+            message.failure.CopyFrom(failure)
+        else:
+            message.value.content = content
+            message.plaintext = all(header.key != CODED_HEADER for header in request.headers)
+        self._journal.command(_ANSWER, message, b"", value=value)
+        self._current = None
+
+
+class _Rejected(Exception):
+    """The run refuses an update before its function is called."""
+
+    def __init__(self, failure: pb.Failure) -> None:
+        super().__init__()
+        self.failure = failure
+
+
+def _interrupted() -> pb.Failure:
+    return pb.Failure(code=409, message="the update was cancelled while its run was applying it")
+
+
+def _holds(until: Callable[[], object]) -> bool:
+    result = until()
+    if asyncio.iscoroutine(result):
+        result.close()
+        raise UsageError("the `until` of ctx.handle_updates must be a plain function that reads the run's variables")
+    return bool(result)

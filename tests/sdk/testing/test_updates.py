@@ -1,0 +1,396 @@
+"""Updates: the run applies each once and answers it, or its caller learns that it did not."""
+
+import asyncio
+import contextlib
+import zlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from holdfast import (
+    Context,
+    DefinitionError,
+    HandlerCall,
+    IngressError,
+    Interceptor,
+    Proceed,
+    Service,
+    TerminalError,
+    Workflow,
+    WorkflowContext,
+)
+from holdfast.testing import Engine
+from holdfast_partition_processor.machine.invocation import workflow_updates
+
+
+@dataclass
+class Cart:
+    items: list[str] = field(default_factory=list)
+    is_closed: bool = False
+
+
+class Shop:
+    """A workflow with the usual updates, around the main handler of a test."""
+
+    def __init__(self, main: Callable[..., Any], items_max: int = 3, **options: Any) -> None:
+        self.workflow = workflow = Workflow("shop", **options)
+        self.run = workflow.main(name="run")(main)
+        self.charged: list[str] = []
+
+        @workflow.update
+        def add(ctx: WorkflowContext, cart: Cart, item: str) -> int:
+            if item == "bug":
+                raise KeyError(item)
+            cart.items.append(item)
+            return len(cart.items)
+
+        @add.validator
+        def check(cart: Cart, item: str) -> bool:
+            if len(cart.items) >= items_max:
+                raise ValueError("the cart is full")
+            return item != "knife"
+
+        @workflow.update
+        def close(ctx: WorkflowContext, cart: Cart) -> None:
+            cart.is_closed = True
+
+        def charge(item: str) -> None:
+            self.charged.append(item)
+
+        async def buy_async(ctx: WorkflowContext, cart: Cart, item: str) -> int:
+            await ctx.run(charge, item)
+            await ctx.sleep("1h")
+            cart.items.append(item)
+            return len(cart.items)
+
+        def buy_blocking(ctx: WorkflowContext, cart: Cart, item: str) -> int:
+            ctx.run(charge, item).result()
+            ctx.sleep("1h").result()
+            cart.items.append(item)
+            return len(cart.items)
+
+        self.add, self.close = add, close
+        self.buy = workflow.update(name="buy")(buy_async if self.run.definition.is_async else buy_blocking)
+
+
+async def until_closed(ctx: WorkflowContext, first: str = "") -> list[str]:
+    cart = Cart([first] if first else [])
+    await ctx.handle_updates(cart, until=lambda: cart.is_closed)
+    return cart.items
+
+
+def until_closed_blocking(ctx: WorkflowContext, first: str = "") -> list[str]:
+    cart = Cart([first] if first else [])
+    ctx.handle_updates(cart, until=lambda: cart.is_closed).result()
+    return cart.items
+
+
+async def beside_signal(ctx: WorkflowContext) -> list[str]:
+    cart = Cart()
+    ctx.handle_updates(cart).done()
+    await ctx.signal("end", bool)
+    return cart.items
+
+
+def beside_signal_blocking(ctx: WorkflowContext) -> list[str]:
+    cart = Cart()
+    ctx.handle_updates(cart).done()
+    ctx.signal("end", bool).result()
+    return cart.items
+
+
+async def deaf(ctx: WorkflowContext) -> None:
+    if await ctx.signal("fail", bool):
+        raise TerminalError("out of stock")
+
+
+both_kinds = pytest.mark.parametrize("main", [until_closed, until_closed_blocking])
+both_beside = pytest.mark.parametrize("main", [beside_signal, beside_signal_blocking])
+
+
+async def failure_of(call: Any) -> tuple[int, str]:
+    with pytest.raises(TerminalError) as raised:
+        await call
+    return raised.value.code, raised.value.message
+
+
+@both_kinds
+async def test_updates_change_the_variables_of_the_run_across_crashes(main: Any) -> None:
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        assert await engine.call(shop.add["k"], "tea") == 1
+        await engine.crash("app")
+        assert await engine.call(shop.buy["k"], "pot") == 2
+        await engine.crash("node")
+        await engine.call(shop.close["k"])
+        assert await started.result() == ["tea", "pot"]
+        assert shop.charged == ["pot"]
+
+
+@both_kinds
+async def test_bad_updates_fail_alone(main: Any) -> None:
+    shop = Shop(main, items_max=1)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        assert (await failure_of(engine.call(shop.add["k"], "knife")))[0] == 400
+        assert await failure_of(engine.call(shop.add["k"], "bug")) == (500, "KeyError: 'bug'")
+        assert (await failure_of(engine.call_by_name("shop", "add", {"a": 1}, key="k")))[0] == 400
+        with pytest.raises(IngressError, match="did you mean 'add'"):
+            await engine.call_by_name("shop", "ad", "tea", key="k")
+        assert await engine.call(shop.add["k"], "tea") == 1
+        assert await failure_of(engine.call(shop.add["k"], "pot")) == (400, "the cart is full")
+        await engine.crash("app")
+        await engine.call(shop.close["k"])
+        assert await started.result() == ["tea"]
+
+
+@pytest.mark.parametrize(("before", "after", "items"), [(1, 9, ["a", "c"]), (2, 0, ["a", "b"])])
+async def test_a_changed_validator_judges_only_new_updates(before: int, after: int, items: list[str]) -> None:
+    shop = Shop(until_closed, items_max=before)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        for item in "abc":
+            if item == "c":
+                await engine.deploy([Shop(until_closed, items_max=after).workflow], take_over=True)
+            with contextlib.suppress(TerminalError):
+                await engine.call(shop.add["k"], item)
+        await engine.call(shop.close["k"])
+        assert await started.result() == items
+
+
+async def test_a_run_on_an_earlier_version_refuses_an_update_that_it_lacks() -> None:
+    old, new = Shop(until_closed), Shop(until_closed)
+
+    @new.workflow.update
+    def empty(ctx: WorkflowContext, cart: Cart) -> None:
+        cart.items.clear()
+
+    async with Engine([old.workflow]) as engine:
+        await engine.call(old.add["k"].or_start(old.run), "tea")
+        await engine.deploy([new.workflow])
+        assert (await failure_of(engine.call(empty["k"])))[0] == 404
+        assert await engine.call(old.add["k"], "pot") == 2
+
+
+@both_kinds
+async def test_an_update_behind_the_last_one_is_not_applied(main: Any) -> None:
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        await engine.send(shop.buy["k"], "pot")
+        await engine.send(shop.close["k"])
+        late = await engine.send(shop.add["k"], "tea")
+        assert await started.result() == ["pot"]
+        assert (await failure_of(late.result()))[0] == 409
+        assert await failure_of(engine.call(shop.add["k"], "cup")) == (409, "the run of shop/k has ended")
+
+
+@pytest.mark.parametrize("end", ["result", "failure", "cancellation", "deadline", "cancellation before the start"])
+async def test_every_end_of_a_run_fails_its_unanswered_updates(end: str) -> None:
+    shop = Shop(deaf, deadline="1d")
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"], delay="1h" if "before" in end else 0)
+        waiting = [await engine.send(shop.add["k"], item) for item in "ab"]
+        if end in ("result", "failure"):
+            await engine.signal(shop.run["k"], "fail", end == "failure")
+        elif end != "deadline":
+            await engine.cancel(started.id)
+        for update in waiting:
+            code, message = await failure_of(update.result(timeout=None))
+            assert (code, "has ended without answering" in message) == (409, True)
+
+
+async def test_an_idempotency_key_applies_an_update_once_and_stays_free_until_a_run_receives_it() -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        assert (await failure_of(engine.call(shop.add["k"], "tea", idempotency_key="1")))[0] == 404
+        started = await engine.send(shop.run["k"])
+        assert [await engine.call(shop.add["k"], "tea", idempotency_key="1") for _ in range(2)] == [1, 1]
+        await engine.call(shop.close["k"])
+        assert await started.result() == ["tea"]
+        assert await engine.call(shop.add["k"], "tea", idempotency_key="1") == 1
+
+
+async def test_waiting_updates_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workflow_updates, "UPDATES_WAITING_MAX", 2)
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        await engine.send(shop.run["k"], delay="1h")
+        waiting = [await engine.send(shop.add["k"], item) for item in "ab"]
+        assert (await failure_of(engine.call(shop.add["k"], "c", idempotency_key="c")))[0] == 429
+        assert [await update.result(timeout=None) for update in waiting] == [1, 2]
+        assert await engine.call(shop.add["k"], "c", idempotency_key="c") == 3
+
+
+async def test_a_checkpoint_keeps_unanswered_updates_and_repeats_no_answered_one() -> None:
+    async def main(ctx: WorkflowContext, items: list[str]) -> list[str]:
+        cart = Cart(list(items))
+        await ctx.handle_updates(cart, until=lambda: cart.is_closed or cart.items != items)
+        return cart.items if cart.is_closed else await ctx.checkpoint(cart.items)
+
+    shop = Shop(main, items_max=9)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"], [], delay="1h")
+        sent = [await engine.send(shop.add["k"] if item != "b" else shop.buy["k"], item) for item in "abcd"]
+        await engine.send(shop.close["k"])
+        assert await started.result(timeout=None) == list("abcd")
+        assert [await update.result() for update in sent] == [1, 2, 3, 4]
+
+
+async def test_a_checkpoint_that_could_interrupt_an_update_is_refused() -> None:
+    async def main(ctx: WorkflowContext) -> None:
+        ctx.handle_updates(Cart()).done()
+        await ctx.checkpoint()
+
+    shop = Shop(main, on_max_attempts="fail")
+    async with Engine([shop.workflow]) as engine:
+        assert "could interrupt an update" in (await failure_of(engine.call(shop.run["k"])))[1]
+
+
+@both_beside
+async def test_updates_are_applied_while_the_run_waits_and_its_end_waits_for_the_current_one(main: Any) -> None:
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        assert await engine.call(shop.add["k"], "tea") == 1
+        buying, late = await engine.send(shop.buy["k"], "pot"), await engine.send(shop.add["k"], "cup")
+        await engine.signal(shop.run["k"], "end", True)
+        assert await buying.result(timeout=None) == 2
+        assert await started.result() == ["tea", "pot"]
+        assert (await failure_of(late.result()))[0] == 409
+
+
+@pytest.mark.parametrize("how", ["option", "asyncio"])
+async def test_a_timeout_does_not_interrupt_an_update(how: str) -> None:
+    async def main(ctx: WorkflowContext) -> int:
+        cart = Cart()
+        if how == "option":
+            assert await ctx.handle_updates(cart, timeout=60) is False
+        else:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(ctx.handle_updates(cart), 60)
+        return len(cart.items)
+
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        buying, late = await engine.send(shop.buy["k"], "pot"), await engine.send(shop.add["k"], "cup")
+        assert (await started.result(timeout=None), await buying.result()) == (1, 1)
+        assert (await failure_of(late.result()))[0] == 409
+
+
+@pytest.mark.parametrize("main", [until_closed, until_closed_blocking, beside_signal, beside_signal_blocking])
+async def test_a_cancellation_of_the_run_interrupts_its_update(main: Any) -> None:
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        buying = await engine.send(shop.buy["k"], "pot")
+        await engine.settle()
+        await engine.cancel(started.id)
+        with pytest.raises(TerminalError, match=r"^cancelled$"):
+            await started.result()
+        assert (await failure_of(buying.result()))[0] == 409
+
+
+async def test_until_sees_what_the_run_itself_changes() -> None:
+    async def main(ctx: WorkflowContext) -> bool:
+        cart = Cart()
+        handling = ctx.handle_updates(cart, until=lambda: cart.is_closed)
+        await ctx.sleep(60)
+        cart.is_closed = True
+        return await handling
+
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        assert await engine.call(shop.run["k"]) is True
+
+
+async def test_an_update_that_the_run_has_received_cannot_be_withdrawn() -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        await engine.send(shop.run["k"])
+        buying, delayed = await engine.send(shop.buy["k"], "pot"), await engine.send(shop.add["k"], "a", delay="2h")
+        kept = await engine.send(shop.add["k"], "b", delay="3h")
+        with pytest.raises(IngressError, match="can't be cancelled"):
+            await engine.cancel(buying.id)
+        with pytest.raises(IngressError, match="takes no deadline"):
+            await engine.call(shop.add["k"], "tea", deadline=5)
+        await engine.cancel(delayed.id)
+        assert (await buying.result(timeout=None), await kept.result(timeout=None)) == (1, 2)
+
+
+async def test_racing_updates_start_one_run() -> None:
+    shop = Shop(until_closed, items_max=9)
+    async with Engine([shop.workflow]) as engine:
+        counts = await asyncio.gather(*(engine.call(shop.add["k"].or_start(shop.run, f"{n}!"), n) for n in "abc"))
+        assert counts == [2, 3, 4]
+        await engine.call(shop.close["k"])
+        assert await engine.attach(shop.run["k"]) == ["a!", "a", "b", "c"]
+        assert (await failure_of(engine.call(shop.add["k"].or_start(shop.run), "d")))[0] == 409
+        await engine.advance("2d")
+        assert await engine.call(shop.add["k"].or_start(shop.run), "d") == 1
+
+
+class Compressed:
+    def encode(self, data: bytes) -> bytes:
+        return zlib.compress(data)[::-1]
+
+    def decode(self, data: bytes) -> bytes:
+        return zlib.decompress(data[::-1])
+
+
+@pytest.mark.parametrize("codec", [None, Compressed()])
+async def test_handlers_call_updates_and_start_runs(codec: Any) -> None:
+    shop, clerk = Shop(until_closed, items_max=9), Service("clerk")
+
+    @clerk.handler
+    async def serve(ctx: Context) -> int:
+        count = await ctx.call(shop.add["k"].or_start(shop.run, "secret-1"), "secret-2")
+        await ctx.sleep("1h")
+        ctx.send(shop.close["k"])
+        return count
+
+    async with Engine([shop.workflow, clerk], codec=codec) as engine:
+        assert await engine.call(serve, timeout=None) == 2
+        assert await engine.attach(shop.run["k"]) == ["secret-1", "secret-2"]
+        assert await engine.call(shop.add["other"].or_start(shop.run, "secret-3"), "secret-4") == 2
+
+
+async def test_interceptors_wrap_updates_and_see_their_headers() -> None:
+    class Guard(Interceptor):
+        async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
+            if call.handler == "add" and not call.headers.get("user") == ctx.headers.get("user") == "ada":
+                raise TerminalError("who are you?", code=403)
+            return await proceed()
+
+    for main in (until_closed, until_closed_blocking):
+        shop = Shop(main)
+        async with Engine([shop.workflow], interceptors=[Guard()]) as engine:
+            await engine.send(shop.run["k"], headers={"user": "ada"})
+            assert (await failure_of(engine.call(shop.add["k"], "tea")))[0] == 403
+            assert await engine.call(shop.add["k"], "tea", headers={"user": "ada"}) == 1
+
+
+async def test_mistakes_are_refused_where_they_are_written() -> None:
+    async def wrong_variables(ctx: WorkflowContext) -> None:
+        await ctx.handle_updates({})
+
+    shop = Shop(wrong_variables, on_max_attempts="fail")
+
+    def without_variables(ctx: WorkflowContext, item: str) -> None: ...
+
+    with pytest.raises(DefinitionError, match="in place of the run's variables"):
+        shop.workflow.update(without_variables)
+    with pytest.raises(DefinitionError, match="no option 'limit'"):
+        shop.workflow.update(limit=1)  # type: ignore[call-overload]
+    with pytest.raises(DefinitionError, match="without the context"):
+        shop.close.validator(lambda ctx, cart: None)  # type: ignore[arg-type,misc]
+    with pytest.raises(TypeError, match="takes the main handler"):
+        shop.add["k"].or_start(shop.close)
+    async with Engine([shop.workflow]) as engine:
+        with pytest.raises(TypeError, match="or_start has no effect"):
+            await engine.send(shop.run["k"].or_start(shop.run))
+        assert "is applied to a Cart" in (await failure_of(engine.call(shop.run["k"])))[1]

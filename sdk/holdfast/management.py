@@ -1,4 +1,4 @@
-"""The values with which clients inspect and list invocations; see `Client.status` and `Client.invocations`."""
+"""The values with which clients inspect, list and reset invocations; see `Client.status`."""
 
 from __future__ import annotations
 
@@ -53,6 +53,10 @@ class InvocationInfo:
     next_retry_at: datetime | None
     deadline_at: datetime | None
     completed_at: datetime | None
+    earlier_runs: tuple[str, ...]
+    """The ids of the copies that show its runs before each reset, oldest first."""
+    earlier_run_of: str | None
+    """If this is such a copy: the id of the invocation."""
 
     @property
     def completed(self) -> bool:
@@ -68,6 +72,26 @@ class InvocationPage:
     """The newest first. A page may be short, or even empty, and still have a next one."""
     next_token: str | None
     """The ``token`` for the next page, or None on the last one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResetResult:
+    """What `Client.reset` has done, or would do. For a repeated request, only the first three fields are filled."""
+
+    id: str
+    """The invocation's id, which a reset does not change."""
+    earlier_run_id: str | None
+    """The completed copy that shows the run before the reset. A dry run makes none."""
+    from_entry: int
+    """The first entry of the journal that is not kept."""
+    kept: tuple[str, ...]
+    """The names of the steps and calls that keep their results; at most the last 100."""
+    repeated_steps: tuple[str, ...]
+    """The names of those that run again; at most the first 100."""
+    new_references: bool
+    """Whether work was undone, so that ``ctx.uuid()`` and ``ctx.random`` give new values after the kept steps."""
+    deployment: str | None
+    warnings: tuple[str, ...]
 
 
 class InvocationFilters(TypedDict, total=False):

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, cast
+from uuid import uuid4
 
 from google.protobuf.message import Message
 
@@ -23,7 +24,7 @@ from holdfast._client.ingress import BAD_REQUEST, NOT_FOUND
 from holdfast._values.target import ResultTarget, describe
 from holdfast._values.wire import from_failure
 from holdfast.ingress_errors import CallTimeout, IngressError, Unavailable
-from holdfast.management import InvocationFilters, InvocationInfo, InvocationPage, InvocationStatus
+from holdfast.management import InvocationFilters, InvocationInfo, InvocationPage, InvocationStatus, ResetResult
 from holdfast.retry_policy import Duration, point_ms, wait_ms
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
@@ -65,6 +66,32 @@ class Management:
     async def resume(self, target: ResultTarget, on: str) -> None:
         request = pb.ResumeInvocationRequest(id=_id_of(target), deployment=_deployment(on))
         await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)
+
+    async def reset(
+        self, target: ResultTarget, *, from_step: str | int | None, on: str, force: bool, dry_run: bool, key: str | None
+    ) -> ResetResult:
+        """``key`` is the idempotency key of the reset. The default is a new one, so that a retry is safe."""
+        request = pb.ResetInvocationRequest(
+            id=_id_of(target),
+            from_step="" if from_step is None else _step(from_step),
+            deployment=_deployment(on),
+            idempotency_key=uuid4().hex if key is None else _text("idempotency_key", key, "a text"),
+            force=_flag("force", force),
+            dry_run=_flag("dry_run", dry_run),
+        )
+        done: pb.ResetInvocationResponse = await self._ask_about(
+            target, "ResetInvocation", request, safe_to_repeat=True
+        )
+        return ResetResult(
+            id=done.invocation_id,
+            earlier_run_id=done.earlier_run_id or None,
+            from_entry=done.from_entry,
+            kept=tuple(done.kept),
+            repeated_steps=tuple(done.repeated_steps),
+            new_references=done.new_references,
+            deployment=done.deployment_id or None,
+            warnings=tuple(done.warnings),
+        )
 
     def listing(self, filters: InvocationFilters, token: str | None = None) -> Listing:
         """Start a listing, or continue the one that returned ``token``. Raises TypeError and ValueError."""
@@ -157,10 +184,13 @@ class Listing:
             request.page_token = page.next_page_token
             if not page.next_page_token or len(found) >= len(places):
                 break
-        return [found[place] for place in places if place in found and self._has_wanted_status(found[place])]
+        return [found[place] for place in places if place in found and self._is_wanted(found[place])]
 
-    def _has_wanted_status(self, info: InvocationInfo) -> bool:
-        wanted = self.selection.statuses
+    def _is_wanted(self, info: InvocationInfo) -> bool:
+        """Earlier runs are listed only on request: a loop that resets failed invocations would meet its own copies."""
+        selection, wanted = self.selection, self.selection.statuses
+        if info.earlier_run_of and not (selection.ids or any("earlier_run_of" in each for each in selection.where)):
+            return False
         return not wanted or info.status in wanted or (info.completed and "completed" in wanted)
 
     async def _check_names(self) -> None:
@@ -203,12 +233,24 @@ def _id_of(target: ResultTarget) -> str:
 
 
 def _deployment(on: object) -> str:
-    advice = f'on must be "keep", "latest" or the id of a deployment, got {on!r:.80}'
-    if not isinstance(on, str):
-        raise TypeError(advice)
-    if not on:
-        raise ValueError(advice)
-    return on
+    return _text("on", on, '"keep", "latest" or the id of a deployment')
+
+
+def _step(from_step: object) -> str:
+    return _text("from_step", str(from_step) if type(from_step) is int else from_step, "a step's name or entry number")
+
+
+def _text(name: str, value: object, expected: str) -> str:
+    """Refuse an empty text too, which the node would take for the default."""
+    if isinstance(value, str) and value:
+        return value
+    raise (ValueError if isinstance(value, str) else TypeError)(f"{name} must be {expected}, got {value!r:.80}")
+
+
+def _flag(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"{name} must be True or False, got {value!r:.80}")
+    return value
 
 
 def _info_of(item: pb.Invocation) -> InvocationInfo:
@@ -235,6 +277,8 @@ def _info_of(item: pb.Invocation) -> InvocationInfo:
         next_retry_at=_time(item.next_retry_at_ms),
         deadline_at=_time(item.deadline_at_ms),
         completed_at=_time(item.completed_at_ms),
+        earlier_runs=tuple(each.earlier_run_id for each in item.resets),
+        earlier_run_of=item.earlier_run_of or None,
     )
 
 

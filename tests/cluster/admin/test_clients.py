@@ -53,6 +53,8 @@ async def test_tokens_limit_the_clients_and_changes_are_audited(live):
             eventually(lambda: limited.status(own).status == "suspended", "it sleeps again")
             handle.kill()
             assert (handle.status().status, refusal(limited.pause, own)) == ("failed", 409)
+            assert (refusal(reader.reset, own), refusal(limited.reset, foreign)) == (403, 404)
+            assert handle.reset(on="keep").earlier_run_id in limited.status(own).earlier_runs
 
     await asyncio.to_thread(manage)
     records = (await live.ok("GET", "/audit?caller=bob"))["records"]
@@ -61,6 +63,8 @@ async def test_tokens_limit_the_clients_and_changes_are_audited(live):
         ("KillInvocation", "refused"),
         ("PauseInvocation", "done"),
         ("PauseInvocation", "refused"),
+        ("ResetInvocation", "done"),
+        ("ResetInvocation", "refused"),
         ("ResumeInvocation", "done"),
     ]
 

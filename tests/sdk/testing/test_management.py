@@ -73,10 +73,29 @@ async def run(ctx: WorkflowContext) -> None:
         await ctx.run(effects.append, "ship")
 
 
+delivery = Workflow("delivery")
+
+
+def charge(key: str) -> None:
+    effects.append(f"charge {key}")
+
+
+def ship(key: str) -> None:
+    if "fixed" not in effects:
+        raise TerminalError("no courier")
+    effects.append(f"ship {key}")
+
+
+@delivery.main
+async def deliver(ctx: WorkflowContext) -> None:
+    await ctx.run(charge, ctx.key)
+    await ctx.run(ship, ctx.key)
+
+
 @pytest.fixture
 async def engine() -> AsyncIterator[Engine]:
     effects.clear()
-    async with Engine([shop, cart, order], start=START) as engine:
+    async with Engine([shop, cart, order, delivery], start=START) as engine:
         yield engine
 
 
@@ -219,6 +238,49 @@ async def test_an_action_that_does_not_apply_is_refused(engine: Engine, verb: st
     for wrong in (None, run, sell):
         with pytest.raises(TypeError):
             await action(wrong)
+
+
+async def test_a_reset_keeps_the_steps_before_the_chosen_one(engine: Engine) -> None:
+    handle = await engine.send(deliver["7"])
+    await engine.settle()
+    planned = await handle.reset(dry_run=True)
+    assert (planned.kept, planned.repeated_steps, planned.earlier_run_id) == (("charge",), ("ship",), None)
+    assert (await engine.reset(deliver["7"], from_step=1, dry_run=True, force=True)).kept == ()
+    assert await refusal(handle.reset(from_step="shpi")) == 400
+
+    first = await engine.reset(deliver["7"], idempotency_key="incident")
+    await engine.settle()
+    effects.append("fixed")
+    assert (await handle.reset(idempotency_key="incident")).earlier_run_id == first.earlier_run_id
+    assert (await handle.status()).status == "failed"
+
+    second = await engine.reset(handle.id, from_step="ship")
+    await handle.result()
+    assert effects == ["charge 7", "fixed", "ship 7"]
+    assert (await handle.status()).earlier_runs == (first.earlier_run_id, second.earlier_run_id)
+    assert await refusal(handle.reset()) == 409
+
+
+async def test_a_reset_with_an_invalid_option_is_refused(engine: Engine) -> None:
+    handle = await engine.send(deliver["7"])
+    await engine.settle()
+    wrong: list[dict[str, Any]] = [{"from_step": ""}, {"from_step": True}, {"from_step": ship}, {"force": "no"}]
+    for options in (*wrong, {"dry_run": None}, {"on": None}, {"idempotency_key": ""}):
+        with pytest.raises((TypeError, ValueError), match=next(iter(options))):
+            await handle.reset(**options)
+    with pytest.raises(TypeError, match="workflow run"):
+        await engine.reset(sell, idempotency_key="k")
+    assert (await handle.status()).earlier_runs == ()
+
+
+async def test_a_loop_that_resets_failures_does_not_meet_their_earlier_runs(engine: Engine) -> None:
+    sent = {(await engine.send(deliver[key])).id for key in "abc"}
+    await engine.settle()
+    effects.append("fixed")
+    copies = {(await engine.reset(info.id)).earlier_run_id async for info in engine.invocations(status="failed")}
+    await engine.settle()
+    assert (set(await ids(engine)), await ids(engine, status="failed")) == (sent, [])
+    assert set(await ids(engine, id=copies)) == set(await ids(engine, where="earlier_run_of IS NOT NULL")) == copies
 
 
 async def test_a_request_has_a_deadline_even_without_a_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

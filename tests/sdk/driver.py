@@ -30,6 +30,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_awakeable_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from tests.steady_loop import clock_ms_of
+from tests.waiting import until
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -439,17 +440,9 @@ async def check_every_prefix(driver: Driver, record: Record) -> int:
         attempt = driver.attempt(record, prefix, stream)
         attempt.half_close()
         attempt.advance()
-        await _until(stream)
+        await until(lambda stream=stream: stream.over)
         issued = [timeless(entry) for entry in stream.sent if is_command(entry[0])]
         known = sum(is_command(code) for code, _ in prefix)
         assert not [b for c, b in stream.sent if c == M.ERROR], (length, stream.sent)
         assert issued == full[known : known + len(issued)], (length, issued, full[known:])
     return len(record.journal)
-
-
-async def _until(stream: DriverStream) -> None:
-    for _ in range(500):
-        if stream.over:
-            return
-        await asyncio.sleep(0.001 if _ > 20 else 0)
-    raise AssertionError("the attempt neither ended nor suspended")

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import http.client
 import json
-import time
 
 import pytest
 
-from holdfast import Client, IngressError, SyncClient
+from holdfast import Client, IngressError, SyncClient, TerminalError
 from tests.app import emit_words
 from tests.system.site import Site
 
 WORDS = ["one", "two\nlines", "drei", "четыре"]
 
 
-async def test_items_come_one_by_one_and_end_with_the_result(client: Client):
+async def test_an_item_comes_before_the_handler_ends(client: Client):
+    handle = await client.send(emit_words, WORDS, 3_600.0)
+    stream = handle.stream(str)
+    assert await anext(stream) == WORDS[0]
+    await handle.cancel()
+    with pytest.raises(TerminalError, match="cancelled"):
+        await handle.result()
+
+
+async def test_items_come_in_order_and_end_with_the_result(client: Client):
     handle = await client.send(emit_words, WORDS, 0.05)
-    came: list[float] = []
-    items = []
-    async for item in handle.stream(str):
-        came.append(time.monotonic())
-        items.append(item)
-    assert items == WORDS
-    assert came[-1] - came[0] > 0.1, "not all at once, at the end"
+    assert [item async for item in handle.stream(str)] == WORDS
     assert await handle.result() == len(WORDS)
 
 

@@ -68,6 +68,7 @@ nav:
           - agents.md
           - schedules.md
           - limits.md
+          - batching.md
           - long-lives.md
           - types.md
           - interceptors.md

@@ -1090,6 +1090,7 @@ class Checkpoint(_message.Message):
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
     input: _builtins.bytes
     awakeables: _builtins.int
     """the number of awakeables created so far"""
@@ -1103,6 +1104,12 @@ class Checkpoint(_message.Message):
     def unread_signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnreadSignal]:
         """Signals that `signals` counts as taken only because a later one of their name was read. They are delivered again."""
 
+    @_builtins.property
+    def left_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In place of all the above, for the run of a batch: the positions of the items that the app can't read. The run
+        starts again without them, and their calls run alone.
+        """
+
     def __init__(
         self,
         *,
@@ -1111,10 +1118,11 @@ class Checkpoint(_message.Message):
         awakeables: _builtins.int = ...,
         cancels: _builtins.int = ...,
         unread_signals: _abc.Iterable[Global___UnreadSignal] | None = ...,
+        left_out: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "input", b"input", "signals", b"signals", "unread_signals", b"unread_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "input", b"input", "left_out", b"left_out", "signals", b"signals", "unread_signals", b"unread_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ and expiry. An *awakeable* is a one-time result that a handler waits for and tha
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -64,7 +65,7 @@ from holdfast_partition_processor.catalog.catalog import (
     UnknownService,
     starts_run,
 )
-from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of
+from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of, oversized_item
 from holdfast_partition_processor.catalog.limit_owners import forbidden_use
 from holdfast_partition_processor.invoker.protocol_versions import uses_restate_sdk
 from holdfast_partition_processor.leader.ordered_sender import Courier
@@ -80,6 +81,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
+from holdfast_partition_processor.model.gathering import Stamp
 from holdfast_partition_processor.model.ids import (
     PARTITION_KEY_BYTES,
     colocate_with_limit,
@@ -190,6 +192,7 @@ class Ingress:
         self._catalog = catalog
         self._catch_up = catch_up
         self._new_id = IdGenerator(clock_ms)
+        self._last_stamp = Stamp(origin=-1 - int.from_bytes(os.urandom(7)), at_ms=0, number=0)
         self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
         # This node can't know how many of its sends are still running.
         self._send_partitions = PartitionRotation(router)
@@ -656,6 +659,7 @@ class Ingress:
             journal_retention_ms=journal_ms,
             flow=flow,
             attributes=call_attributes(headers) if has_options and ATTRIBUTES_HEADER in headers else (),
+            stamp=None if flow is None or flow.gather is None else self._next_stamp(),
             reruns_failed=has_options and self._reruns_failed(call.target, headers),
             start=self._start_of_update(callee, headers, execute_at_ms) if has_options else None,
         )
@@ -684,6 +688,11 @@ class Ingress:
             raise bad_request("an update that starts its run takes no delay")
         return self.run_start(target.service, target.key or "", lambda _: headers, callee.limited_caller)
 
+    def _next_stamp(self) -> Stamp:
+        last = self._last_stamp
+        self._last_stamp = Stamp(last.origin, max(last.at_ms, self.clock_ms()), last.number + 1)
+        return self._last_stamp
+
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""
         call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
@@ -695,6 +704,8 @@ class Ingress:
             what = forbidden_use(self._catalog(), caller.services or (), flow, call_data.headers)
             if what is not None:
                 raise IngressError(403, caller.needs_all_services(what))
+        if flow is not None and flow.gather is not None and flow.gather.batch and len(body) > flow.gather.batch_bytes:
+            raise IngressError(413, oversized_item(flow.gather, len(body)))
         # A leader of an earlier release would overlook a deadline, so it can't be left to refuse the call.
         if flow is not None and flow.deadline_ms and (behind := self._behind(ENDINGS_FORMAT)):
             raise IngressError(503, f"deadline: {UpgradeIncomplete(behind)}")

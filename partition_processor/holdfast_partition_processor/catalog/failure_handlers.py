@@ -56,6 +56,8 @@ def _problem(failing: Handler, called: Handler | None) -> str:
         return "is an update, which needs a run that has not ended; name a shared handler, or one of a service"
     if called.type is not HandlerType.SERVICE and failing.type is HandlerType.SERVICE:
         return "needs a key, but the calls of a service have none"
+    if stored_declared(called.metadata).gather is not None:
+        return "has debounce, batch or cancel_running; a failure handler is called for each failure"
     if stored_declared(called.metadata).on_failure is not None:
         return "has an on_failure of its own; a failure handler can't have one"
     return ""

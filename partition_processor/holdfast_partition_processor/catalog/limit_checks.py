@@ -17,6 +17,7 @@ from holdfast_partition_processor.catalog.flow_rules import (
     Declaration,
     declarations_of,
     format_limit,
+    parse_template,
     stored_declared,
 )
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
@@ -37,9 +38,24 @@ def check_limits(services: Sequence[Service]) -> None:
         for handler in service.handlers:
             inner = stored_declared(handler.metadata)
             templates = [template for template, _ in (*inner.named, *outer.named)] + [inner.fair or outer.fair or ()]
+            templates.append(parse_template(inner.gather.per) if inner.gather else ())
             for path in (part for template in templates for part in template if isinstance(part, tuple)):
                 if problem := _why_path_is_absent(path, handler):
                     raise BadFlow(f"{service.name}/{handler.name} has no {{{'.'.join(path)}}}: {problem}")
+
+
+def check_gatherings(services: Sequence[Service], *, has_own_sdk: bool) -> None:
+    """Raise BadFlow for debounce, batches or ``cancel_running`` where they can't work."""
+    for service in services:
+        outer = stored_declared(service.metadata)
+        if outer.gather is not None:
+            raise BadFlow(f"{service.name}: debounce, batch and cancel_running are options of a single handler")
+        for handler in service.handlers:
+            options, path = stored_declared(handler.metadata).gather, f"{service.name}/{handler.name}"
+            if options is not None and handler.type is HandlerType.WORKFLOW_RUN:
+                raise BadFlow(f"{path} runs once per key, so it has no calls to debounce, batch or cancel")
+            if options is not None and options.batch and not has_own_sdk:
+                raise BadFlow(f"{path}: only the holdfast SDK can read a batch")
 
 
 def conflict_notes(catalog: Catalog, planned: Deployment) -> Iterator[str]:

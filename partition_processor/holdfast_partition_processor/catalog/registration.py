@@ -29,7 +29,12 @@ from holdfast_partition_processor.catalog import failure_handlers, subscriptions
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
-from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes, expiry_notes
+from holdfast_partition_processor.catalog.limit_checks import (
+    check_gatherings,
+    check_limits,
+    conflict_notes,
+    expiry_notes,
+)
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,
@@ -122,6 +127,7 @@ def plan_registration(
     try:
         check_limits(manifest.services)
         subscriptions.check(manifest.services, catalog.subscribers)
+        check_gatherings(manifest.services, has_own_sdk=manifest.http is None or manifest.http.native)
         failure_handlers.check(manifest.services, {name: each.service for name, each in catalog.services.items()})
     except BadFlow as error:
         raise IncompatibleDeployment(str(error)) from None

@@ -219,6 +219,9 @@ def _service_of(storage: Storage, timer: bytes) -> Hashable:
         if kind == TimerKind.EVENT_TIMEOUT:
             wait = storage.get(t.EVENT_WAITS, subject[:TOPIC_ID_BYTES], timer[1 + TOPIC_ID_BYTES :])
             return wait and wait.service
+        if kind == TimerKind.GATHERING:
+            gathering = storage.get(t.GATHERINGS, b"", subject)
+            return gathering and gathering.latest.target.service
         if kind == TimerKind.EXPIRE_STATE:
             state = storage.get(t.EXPIRING, b"", timer)
             return state and t.service_of_group(state.group)

@@ -24,16 +24,21 @@ from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
     Effects,
     Failure,
+    GatheringVerdict,
     InvocationResponse,
     Invoke,
+    JoinGathering,
     Message,
     ResponseSink,
 )
+from holdfast_partition_processor.model.gathering import Stamp
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.release import EVENTS_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_partition_processor.model.tables import Storage
+
+_STAMP_COUNTER = b"stamps"
 
 
 class ApplyContext:
@@ -78,6 +83,8 @@ class ApplyContext:
     def send(self, message: Message) -> None:
         """Deliver a message to its partition exactly once."""
         recipient = message.sink.caller if isinstance(message, InvocationResponse) else message.id
+        if type(message) is Invoke and message.flow is not None and message.flow.gather is not None:
+            message = replace(message, stamp=message.stamp or self.stamp())
         target = partition_of_id(recipient, self.partitions)
         if target == self.partition:
             self.queue.append(message)
@@ -87,6 +94,17 @@ class ApplyContext:
         sequence = self.next_number(OUTBOX_COUNTER)
         self.storage.put(t.OUTBOX, target.to_bytes(2, "big"), sequence.to_bytes(8, "big"), message)
         self.actions.append(Ship(target, sequence, message))
+
+    def send_first(self, message: JoinGathering | GatheringVerdict) -> None:
+        """Like `send`, but ahead of the queued messages, so that a call keeps its place among an object's calls."""
+        if partition_of_id(message.id, self.partitions) == self.partition:
+            self.queue.appendleft(message)
+        else:
+            self.send(message)
+
+    def stamp(self) -> Stamp:
+        """Return the stamp for a call that is made now."""
+        return Stamp(self.partition, self.now_ms, self.next_number(_STAMP_COUNTER))
 
     def respond(self, sink: ResponseSink, value: bytes | None, failure: Failure | None) -> None:
         """Send a result to the caller that ``sink`` names."""

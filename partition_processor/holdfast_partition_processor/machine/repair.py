@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
+from holdfast_partition_processor.machine.gathering import repair as gathering_repair
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -83,8 +84,10 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
         c.PutSchedule(schedule_id(name), spec, by) for name, (by, spec) in sorted(schedules_of(catalog).items())
     ]
     unknown_deployments, unknown_services, schedules = Counter[str](), Counter[str](), list[str]()
+    of_gatherings = list(gathering_repair.repairs(partitions, list(_undelivered(partitions))))
     for number, storage in enumerate(partitions):
         commands: list[c.Command] = []
+        commands += [each for each in of_gatherings if partition_of_id(each.id, len(partitions)) == number]
         for _, row in storage.scan(t.INVOCATIONS, b""):
             if row.status is Status.COMPLETED:
                 continue
@@ -107,6 +110,13 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
 def _received(target: t.TableReader, source: int) -> int:
     """Return the number of the last message from partition ``source`` that ``target`` has applied."""
     return target.get(t.DEDUP, b"", source.to_bytes(2, "big")) or 0
+
+
+def _undelivered(partitions: Sequence[t.Storage]) -> Iterator[c.Message]:
+    for source, sender in enumerate(partitions):
+        for target, receiver in enumerate(partitions):
+            start = (_received(receiver, source) + 1).to_bytes(8, "big")
+            yield from (message for _, message in sender.scan(t.OUTBOX, target.to_bytes(2, "big"), start))
 
 
 def _lost_messages(partitions: Sequence[t.Storage]) -> Iterator[LostMessages]:

@@ -29,6 +29,8 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_version_use,
 )
 from holdfast_partition_processor.machine.events import topics
+from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave
+from holdfast_partition_processor.machine.gathering.verdicts import apply_verdict
 from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
 from holdfast_partition_processor.machine.invocation.lifecycle import (
     apply_limit_taken,
@@ -172,6 +174,9 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.WithdrawAttempt: apply_withdraw_attempt,
     c.FindQueuedCall: apply_find_queued_call,
     c.QueuedCallFound: apply_queued_call_found,
+    c.JoinGathering: apply_join,
+    c.LeaveGathering: apply_leave,
+    c.GatheringVerdict: apply_verdict,
     c.RetainPermit: apply_retain_permit,
     c.SettleLimit: apply_settle_limit,
     c.HoldAnswered: apply_hold_answered,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
+from holdfast_partition_processor.model.gathering import GatherRule
 from holdfast_partition_processor.model.hold import HoldRequest
 
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
@@ -147,6 +148,8 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_ms: int = 0  # The invocation is stopped if it has not ended within this time; 0 for never.
     on_failure: FailureHandler | None = None
     held: tuple[str, ...] = ()  # The limits whose permits its callers hold for this call; see `model.hold`.
+    gather: GatherRule | None = None  # Set if the call joins a gathering; see `model.gathering`.
+    is_batch: bool = False  # Whether it is the run of a batch.
 
 
 class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):

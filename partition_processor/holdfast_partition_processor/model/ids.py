@@ -68,13 +68,35 @@ def limit_id(name: str) -> bytes:
     return hash_of(8, b"limit", name.partition("/")[0]) + hash_of(16, b"limit", name)
 
 
+def gathering_id(target: Target, flow: Flow, deployment: str) -> bytes:
+    """Return the id of the gathering that a call joins. It has the form of an invocation id.
+
+    A batch runs under one flow and on one version, so calls that differ in those form different batches.
+    """
+    assert flow.gather is not None
+    parts = [flow.gather.name, target.key or "", flow.scope]
+    if flow.gather.batch:
+        parts += [deployment, str(flow.priority), flow.key, flow.limit_key, str(len(flow.held)), *flow.held]
+        parts += [use.name for use in flow.uses]
+    if target.key is None:
+        return _gathering_partition_key(flow.gather.name) + hash_of(16, b"gathering", *parts)
+    return partition_key_of(target.service, target.key).to_bytes(8, "big") + hash_of(16, b"gathering", *parts)
+
+
+def _gathering_partition_key(name: str) -> bytes:
+    return hash_of(8, b"gathering", name)
+
+
 def colocate_with_limit(fresh: bytes, flow: Flow | None, *, only_tight: bool = True) -> bytes:
     """Return ``fresh`` with the partition key of the call's widest tight limit, or unchanged if it has none.
 
     The call then acquires that limit's permit without a message to another partition. Under other limits, calls are
     spread like any others. ``only_tight`` is False for calls that are made in a format before SPREAD_CALLS_FORMAT.
+    A call that joins a gathering gets the partition key of that instead.
     """
     if flow is not None:
+        if flow.gather is not None:
+            return _gathering_partition_key(flow.gather.name) + fresh[PARTITION_KEY_BYTES:]
         for use in reversed(flow.uses):
             if use.limit.is_tight or not only_tight:
                 return limit_id(use.name)[:PARTITION_KEY_BYTES] + fresh[PARTITION_KEY_BYTES:]

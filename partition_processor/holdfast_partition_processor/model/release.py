@@ -25,6 +25,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE, ON_FAILURE
 from holdfast_proto.events import SUBSCRIPTIONS
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.gathering import GATHER
 from holdfast_proto.workers import version_at
 
 STABLE_REFERENCES_FORMAT = 4
@@ -52,6 +53,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent,
         c.SetVersionUse, c.MoveInvocation,
         c.ResetInvocation, c.ResetCallee,
+        c.JoinGathering, c.LeaveGathering, c.GatheringVerdict,
     ),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
@@ -110,6 +112,8 @@ RESET_FORMAT = 4
 """Introduced resets, and new runs of failed workflows."""
 WORKFLOW_MESSAGES_FORMAT = 4
 """Introduced updates, and signals that start a run or tell their sender whether they were delivered."""
+GATHERINGS_FORMAT = 4
+"""Introduced debounce, batches and ``cancel_running``."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
@@ -168,6 +172,8 @@ def required_format(command: c.Command) -> int:
             return ENDINGS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if any(map(_subscribes, deployment.services)):
             return EVENTS_FORMAT
+        case c.RegisterDeployment(deployment=deployment) if any(map(_declares_gatherings, deployment.services)):
+            return GATHERINGS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
             return 3
         case c.RegisterDeployment(deployment=c.Deployment(http=c.HttpEndpoint(native=True))):
@@ -183,11 +189,17 @@ def flow_format(flow: Flow | None) -> int:
         return 1
     if flow.held:
         return HOLDS_FORMAT
+    if flow.gather is not None or flow.is_batch:
+        return GATHERINGS_FORMAT
     return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else 2
 
 
 def _has_updates(service: c.Service) -> bool:
     return any(handler.type is c.HandlerType.WORKFLOW_UPDATE for handler in service.handlers)
+
+
+def _declares_gatherings(service: c.Service) -> bool:
+    return any(key == GATHER for handler in service.handlers for key, _ in handler.metadata)
 
 
 def _declares_endings(service: c.Service) -> bool:
@@ -219,6 +231,8 @@ def is_withdrawal(frame: c.StoredFrame) -> bool:
 
 
 def _frame_format(frame: c.StoredFrame) -> int:
+    if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).left_out:
+        return GATHERINGS_FORMAT
     if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
         return 3
     if is_withdrawal(frame):

@@ -51,6 +51,9 @@ EVENTS_KEPT         topic id                 position u64                    Kep
 EVENT_WAITS         topic id                 receiver, completion id u32     AwaitEvent
 EVENT_CURSORS       b""                      topic id, receiver              Cursor
 EVENT_PUBLICATIONS  b""                      partition key, event id         Publication
+GATHERINGS          b""                      gathering id                    Gathering
+BATCH_ITEMS         gathering id             invocation id, ticket           BatchItem of the open batch
+                    or id of a batch's run   position u32                    BatchItem
 JOBS                b""                      job id                          Job
 JOB_IDS             b""                      job id                          invocation ids, while it is selecting
 JOB_PARTS           b""                      job id                          JobPart
@@ -79,6 +82,7 @@ from holdfast_partition_processor.model.command import (
     Deployment,
     Failure,
     HandlerOptions,
+    JoinGathering,
     Message,
     ResponseSink,
 )
@@ -91,6 +95,7 @@ from holdfast_partition_processor.model.flow import (
     StepDeclaration,
     Waiter,
 )
+from holdfast_partition_processor.model.gathering import BatchItem, Member
 from holdfast_partition_processor.model.hold import Holder, LeftHold
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import Job, JobItem, JobPart
@@ -187,6 +192,21 @@ class ProducerGaps(msgspec.Struct, frozen=True, array_like=True):
 
     history_start_ms: int  # The latest history in which the producer has sent a new record.
     gaps: tuple[tuple[int, int], ...]  # Ascending pairs of sequence numbers. No record between the two was applied.
+
+
+class Gathering(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The calls of one handler and key that wait or run; see `machine.gathering.gatherings`."""
+
+    latest: JoinGathering  # Without its input. Its rule applies, so a deployment reaches the calls that wait.
+    first_ms: int = 0  # Since when calls have been waiting.
+    timer_ms: int = 0  # When they are due, or the idle row is deleted; 0 without a timer.
+    # The next three are unused for a batch, and the last three for all else.
+    waiting: Member | None = None
+    running: Member | None = None
+    is_cancelling: bool = False  # Whether `running` was told to stop.
+    items: int = 0
+    item_bytes: int = 0
+    arrivals: int = 0
 
 
 class Division(Enum):
@@ -287,6 +307,8 @@ JOB_ITEMS: Table[JobItem] = Table("job_items", JobItem, Division.SUB_SORTABLE)
 AUDIT: Table[AuditRecord] = Table("audit", AuditRecord, Division.CATALOG)
 AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes, Division.CATALOG)
 STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord, Division.GROUP_SORTABLE)
+GATHERINGS: Table[Gathering] = Table("gatherings", Gathering, Division.SUB_ID)
+BATCH_ITEMS: Table[BatchItem] = Table("batch_items", BatchItem, Division.GROUP_ID)
 RUN_COUNTS: Table[bytes] = Table("run_counts", bytes, Division.ALL)
 PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps, Division.ALL)
 
@@ -298,6 +320,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     LIMIT_HOLDERS, LEFT_HOLDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
+    GATHERINGS, BATCH_ITEMS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
     RUN_COUNTS, PRODUCER_GAPS,
 )  # fmt: skip
@@ -430,6 +453,7 @@ class TimerKind(IntEnum):
     EXPIRE_STATE = 12  # The id is a hash of the value's key; see `state_expiry`.
     LIMIT = 9  # The id is a limit's, which may be able to grant permits again.
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
+    GATHERING = 20  # The id is a gathering's.
     DEADLINE = 13  # Stops an invocation that has not ended.
     HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for detached steps.
     EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.

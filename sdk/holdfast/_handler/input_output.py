@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from holdfast._handler import batches
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
@@ -22,6 +24,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
+from holdfast_proto.gathering import BATCH_MARK, unpack_items
 from holdfast_proto.schemas import has_shape
 
 PATH_HEADER = "x-restate-ingress-path"
@@ -32,6 +35,10 @@ def decode_arguments(
     definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
+    if invocation.body.startswith(BATCH_MARK) and (items := unpack_items(invocation.body)):
+        fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
+        values = batches.decode_items(definition, items, fields, has_begun=journal.has_commands)
+        return values if isinstance(values, Outcome) else ([values], {})
     arguments = _decode(definition, invocation, journal, opening)
     if opening.newer_fields and not isinstance(arguments, Outcome):
         fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
@@ -39,6 +46,8 @@ def decode_arguments(
             check_fields(fields, invocation.body, definition.resolved()[0].as_body(*arguments))
         except DroppedField as error:
             return Outcome(error=error)
+    if definition.takes_batches and not isinstance(arguments, Outcome):
+        return [arguments[0]], {}  # A call that runs alone is a batch of one.
     return arguments
 
 
@@ -91,7 +100,11 @@ def issue_output(
     """
     error, message = outcome.error, None
     try:
-        if error is None:
+        if error is None and definition.takes_batches:
+            write = partial(_write_result, definition, invocation, journal)
+            results = batches.encode_results(definition.path, unpack_items(invocation.body), outcome.value, write)
+            _issue(journal, commands.output(results), b"")
+        elif error is None:
             _issue(journal, commands.output(_write_result(definition, invocation, journal, outcome.value)), b"")
         elif (terminal := final_cause(error, journal.rules)) is not None:
             message = _issue_failure(journal, terminal, error)

@@ -21,6 +21,7 @@ from holdfast.codec import CODED_HEADER, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
+from holdfast_proto.gathering import Item, pack, unpack_items, unpack_results
 from holdfast_proto.identifiers import SCHEDULE_HEADER
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
@@ -51,11 +52,12 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
-    __slots__ = ("_codec", "_encodes_output")
+    __slots__ = ("_codec", "_coded_items", "_encodes_output")
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._encodes_output = False
+        self._coded_items: list[bool] | None = None  # For the run of a batch, which of its results to encode.
 
     def decode(self, code: int, body: bytes) -> bytes:
         """Return a frame's body with its values decoded. Raises CodecFailed, DecodeError."""
@@ -88,6 +90,12 @@ class AttemptPayloads:
             return body
         message = COMMAND_MESSAGES[code].FromString(body)
         _convert(message, _PAYLOADS[code], codec, decode)
+        if isinstance(message, pb.InputCommandMessage) and (batch := unpack_items(message.value.content)):
+            self._coded_items = [item.is_coded for item in batch]
+            self._encodes_output = any(self._coded_items)
+            message.value.content = pack([Item(_decoded_if_possible(codec, item.body)) for item in batch])
+        elif isinstance(message, pb.OutputCommandMessage):
+            self._convert_results(message, decode)
         if code in (*_CALLS, MessageType.INPUT):
             _convert_start(message, codec, decode)
             coded = _take_header(message)
@@ -129,12 +137,31 @@ class AttemptPayloads:
             return encode_frame(code, message.SerializeToString(), flags)
         if isinstance(message, pb.AnswerUpdateCommandMessage) and message.plaintext:
             return frame
-        _convert(message, _PAYLOADS[code], self._codec, encode)
+        if not (isinstance(message, pb.OutputCommandMessage) and self._convert_results(message, encode)):
+            _convert(message, _PAYLOADS[code], self._codec, encode)
         if code in _CALLS:
             _convert_start(message, self._codec, encode)
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
             headers.add(key=CODED_HEADER, value="1")
         return encode_frame(code, message.SerializeToString(), flags)
+
+    def _convert_results(self, output: pb.OutputCommandMessage, convert: Convert) -> bool:
+        """Convert a batch's results one by one, as the node passes each to its caller. Return whether it has any."""
+        results = unpack_results(output.value.content)
+        if results is None or self._coded_items is None or len(results) != len(self._coded_items):
+            return False
+        output.value.content = pack([
+            convert(self._codec, result) if is_coded and isinstance(result, bytes) else result
+            for result, is_coded in zip(results, self._coded_items, strict=True)
+        ])  # fmt: skip
+        return True
+
+
+def _decoded_if_possible(codec: Codec, item: bytes) -> bytes:
+    try:
+        return decode(codec, item)
+    except CodecFailed:
+        return item  # It is left out of the batch, and its own call reports the error.
 
 
 def _convert(message: Message, field: str, codec: Codec, convert: Convert) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from holdfast._handler.interception import check_interceptors
+from holdfast._handler.leftover_work import AwaitLeftoverWork
+from holdfast._values.gather_options import gather_options
 from holdfast._values.passed_headers import checked_names
-from holdfast.errors import DefinitionError
+from holdfast.errors import DefinitionError, TerminalError
 from holdfast.handler import (
     HANDLER_TYPES,
     Handler,
@@ -26,6 +28,7 @@ from holdfast.serde import Serde
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 C = TypeVar("C", covariant=True)
 
 
@@ -36,6 +39,19 @@ class KeyedDecorator(Protocol[C]):
     def __call__(self, function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]], /) -> Keyed[P, R]: ...
     @overload
     def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Keyed[P, R]: ...
+
+
+class KeyedBatchDecorator(Protocol[C]):
+    """The same for a function that takes a batch. A call brings one item, and gets one result."""
+
+    @overload
+    def __call__(self, function: Callable[[C, list[T]], Coroutine[Any, Any, None] | None], /) -> Keyed[[T], None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[C, list[T]], Coroutine[Any, Any, Sequence[R | TerminalError]]], /
+    ) -> Keyed[[T], R]: ...
+    @overload
+    def __call__(self, function: Callable[[C, list[T]], Sequence[R | TerminalError]], /) -> Keyed[[T], R]: ...
 
 
 class ServiceBase:
@@ -118,8 +134,14 @@ class ServiceBase:
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
+        try:
+            gather_options({**self.options, **options})  # The service's expiry or deadline may contradict them.
+        except ValueError as error:
+            raise DefinitionError(f"{definition.path}: {error}") from None
         own = check_interceptors(options.get("interceptors", ()), definition.path)
         definition.interceptors = (*self._interceptors, *own)
+        if options.get("cancel_running"):
+            definition.interceptors = (AwaitLeftoverWork(), *definition.interceptors)
         retention = options.get("stream_retention", self.options.get("stream_retention"))
         if retention is not None:
             definition.stream_kept_ms = max(to_ms(retention, "stream_retention"), 1)

@@ -37,9 +37,11 @@ from holdfast_partition_processor.model.action import (
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
 from holdfast_partition_processor.model.hold import FIRST_TICKET
 from holdfast_partition_processor.model.ids import (
     event_id,
+    gathering_id,
     invocation_id_of,
     limit_id,
     receiver_id,
@@ -112,6 +114,7 @@ class World:
         after = read_all(self._storage)
         self._name_callees(after)
         self._name_runs(after)
+        self._name_batches(after)
         visible = (
             action
             for action in actions
@@ -133,6 +136,11 @@ class World:
         for (table, _, _), row in rows.items():
             if table == t.SCHEDULES.name and row.last_id and row.last_id not in self._names:
                 self._name(f"{row.spec.name}.{row.started}", row.last_id)
+
+    def _name_batches(self, rows: Rows) -> None:
+        for (table, group, _), row in rows.items():
+            if table == t.BATCH_ITEMS.name and group not in self._names:
+                self._name(f"batch-of-{self._names[row.member.id]}", group)
 
     def _name(self, name: str, invocation_id: bytes) -> None:
         self._ids[name] = invocation_id
@@ -175,7 +183,7 @@ class World:
             completion_retention_ms=int(options.get("completion", 0)),
             journal_retention_ms=int(options.get("journal", 0)),
             request=int(options.get("request", 0)),
-            flow=self._flow(options) if "limits" in options else None,
+            flow=self._flow(options) if "limits" in options else self._gathered(target, options),
         )
 
     def invoke_many(self, words: list[str]) -> c.InvokeMany:
@@ -207,6 +215,25 @@ class World:
         uses = tuple(self._use(text) for text in options["limits"].split(","))
         expires_ms = int(options.get("expires", 0))
         return Flow(uses, int(options.get("priority", PRIORITY_DEFAULT)), options.get("fair", ""), expires_ms)
+
+    def _gathered(self, target: c.Target, options: dict[str, str]) -> Flow | None:
+        """Build a flow from ``debounce=500`` or ``batch=2``, and name its gathering."""
+        if "debounce" not in options and "batch" not in options:
+            return None
+        debounce_ms, batch = int(options.get("debounce", 0)), int(options.get("batch", 0))
+        flow = Flow(gather=GatherRule(target.handler, debounce_ms, 1_000 if batch else 0, batch, 100 if batch else 0))
+        self._name("(batch)" if batch else "(debounce)", gathering_id(target, flow, ""))
+        return flow
+
+    def join(self, words: list[str]) -> c.JoinGathering:
+        """``join a@1 search/index debounce=500 stamp=2``: a call with its name as input joins from its partition."""
+        (name, path), options = options_of(words)
+        call = self.invoke([name, path, name, *words[2:]])
+        assert call.flow is not None
+        gathering, stamp = gathering_id(call.target, call.flow, ""), Stamp(-1, 0, int(options["stamp"]))
+        self._ids[f"gathering of {name}"] = gathering
+        item = call.input if "batch" in options else b""
+        return c.JoinGathering(gathering, Member(call.id, 1), stamp, call.target, call.flow, item)
 
     def _use(self, text: str) -> Use:
         name, _, at_once = text.partition(":")
@@ -528,6 +555,15 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     ),
     "return-hold": lambda world, words: c.ReturnHold(
         world.id_of(words[0]), world.id_of(words[1]), FIRST_TICKET + int(words[2])
+    ),
+    "join": World.join,
+    "leave": lambda world, words: c.LeaveGathering(
+        world.id_of(f"gathering of {words[0]}"),
+        Member(world.id_of(words[0]), 1),
+        c.Failure(409, "cancelled") if "withdraw" in words else None,
+    ),
+    "verdict": lambda world, words: c.GatheringVerdict(
+        world.id_of(words[0]), int(words[1]), Verdict[words[2]], world.id_of(words[0])
     ),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),

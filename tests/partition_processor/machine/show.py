@@ -12,7 +12,14 @@ import msgspec
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import AwaitEvent, Failure, InvocationResponse, ResponseSink, Target
+from holdfast_partition_processor.model.command import (
+    AwaitEvent,
+    Failure,
+    InvocationResponse,
+    JoinGathering,
+    ResponseSink,
+    Target,
+)
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Waiting
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import Storage
@@ -156,6 +163,10 @@ class Formatter:
                 return f"{self._timer(sub[8:])} at {int.from_bytes(sub[:8], 'big')}"
             case "outbox":
                 return f"{int.from_bytes(group, 'big')} {int.from_bytes(sub, 'big')}"
+            case "gatherings":
+                return self._name(sub)
+            case "batch_items":
+                return f"{self._name(group)} {int.from_bytes(sub, 'big') if len(sub) == 4 else self._name(sub[:24])}"
             case "schedules":
                 return self._name(sub)
             case "retained_permits":
@@ -209,6 +220,8 @@ class Formatter:
         match value:
             case None:
                 return "void"
+            case JoinGathering(id=gathering, member=member):
+                return f"{self._name(member.id)} joins {self._name(gathering)}"
             case t.Frame(raw=raw):
                 return self._text(show_frame(raw))
             case t.LoggedLines(lines=lines, attempt=attempt):

@@ -302,3 +302,28 @@ async def embedded() -> None:
 
 if __name__ == "__main__":
     serve([shop, account, signup], bind="127.0.0.1:9080", interceptors=[Audit()])
+
+
+bulk = Service("bulk")
+shelves = VirtualObject("shelves")
+
+
+@bulk.handler(batch=10, max_wait="1s")
+async def measure(ctx: Context, words: list[str]) -> list[int | TerminalError]:
+    return [len(word) for word in words]
+
+
+@bulk.handler(batch=10, max_wait="1s")
+def count_letters(ctx: Context, words: list[str]) -> list[int]:
+    return [len(word) for word in words]
+
+
+@shelves.handler(batch=10, max_wait="1s")
+async def shelve(ctx: ObjectContext, titles: list[str]) -> None: ...
+
+
+@bulk.handler(debounce="5s", cancel_running=True, per="{input}")
+async def refresh_page(ctx: Context, page: str) -> None:
+    assert_type(await ctx.call(measure, page), int)
+    assert_type(await ctx.call(count_letters, page), int)
+    assert_type(await ctx.call(shelve["poetry"], page), None)

@@ -36,6 +36,7 @@ from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
+from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id, workflow_id
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Reset, Status, Suspicion, Waiting
 from holdfast_partition_processor.model.tables import TableReader
@@ -55,6 +56,8 @@ _IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 Limits = Callable[[str], LimitState | None]
 """Returns the state of a limit, or None if its partition is not on this node."""
+Gatherings = Callable[[bytes], t.Gathering | None]
+"""The same for the row of a gathering."""
 
 
 def explain(
@@ -76,6 +79,10 @@ def explain(
         storage = limit_tables(name)
         return None if storage is None else storage.get(t.LIMITS, b"", limit_id(name))
 
+    def gathering(row_key: bytes) -> t.Gathering | None:
+        partition = partitions.get(partition_of_id(row_key, count))
+        return None if partition is None else partition.storage.get(t.GATHERINGS, b"", row_key)
+
     explanation = pb.Explanation()
     only_cause: dict[bytes, bytes] = {}  # For each invocation with a single cause, the invocation that it waits for.
     seen, queue = {row.id}, deque([row.id])
@@ -91,7 +98,7 @@ def explain(
         stay = movers[number].stay_of(invocation_id) if movers and number in movers else None
         if stay is not None and found.status is Status.COMPLETED:
             stay = None  # The mover has not looked at it again yet.
-        all_causes = _causes(partition, number, found, attempt, limit, lacks)
+        all_causes = _causes(partition, number, found, attempt, limit, lacks, gathering)
         all_causes = (each for cause in all_causes for each in _with_holders(cause, limit_tables))
         if stay is not None:  # Retries and resumptions don't help it, but a timer or a queue still applies.
             all_causes = chain([_stranded_cause(found, stay)], all_causes if found.status in _IDLE else ())
@@ -120,7 +127,13 @@ def _row(storage: TableReader, invocation_id: bytes) -> Invocation | None:
 
 
 def _causes(
-    partition: PartitionProcessor, number: int, row: Invocation, attempt: Attempt | None, limit: Limits, app_lacks: str
+    partition: PartitionProcessor,
+    number: int,
+    row: Invocation,
+    attempt: Attempt | None,
+    limit: Limits,
+    app_lacks: str,
+    gatherings: Gatherings,
 ) -> Iterator[Cause]:
     if not partition.is_leading and partition.leader is None:
         remedy = "it continues when a majority of the partition's nodes reach each other"
@@ -136,7 +149,7 @@ def _causes(
     if attempt is not None and (session := attempt.session) is not None and session.is_stalled:
         remedy = "it goes on when the worker responds, or elsewhere when its session ends; stop the worker to end it"
         yield Cause("its worker does not respond: it is frozen, cut off, or held up by a step", row.status_ms, remedy)
-    yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading)
+    yield from causes_of(row, partition.storage, attempt, limit, is_leading=partition.is_leading, gatherings=gatherings)
 
 
 def _stranded_cause(row: Invocation, stay: Stay) -> Cause:
@@ -195,13 +208,21 @@ class Cause(msgspec.Struct, frozen=True):
 
 
 def causes_of(
-    row: Invocation, storage: TableReader, attempt: Attempt | None, limit: Limits, *, is_leading: bool
+    row: Invocation,
+    storage: TableReader,
+    attempt: Attempt | None,
+    limit: Limits,
+    *,
+    is_leading: bool,
+    gatherings: Gatherings = lambda _: None,
 ) -> Iterator[Cause]:
     """Yield the reasons why an invocation waits. ``attempt`` is its current attempt, which only the leader has."""
     name = encode_invocation_id(row.id)
     if row.suspicion is not None and row.status in (Status.BACKING_OFF, Status.PAUSED, Status.INVOKED):
         yield from _crash_causes(row, row.suspicion, storage, attempt)
     match row.status:
+        case Status.SCHEDULED if row.is_gathered:
+            yield _gathering_cause(row, gatherings)
         case Status.SCHEDULED:
             text = f"it is scheduled to start at {format_time(row.execute_at_ms)}"
             yield Cause(text, row.status_ms, "it starts at that time; `cancel` ends it before")
@@ -276,6 +297,27 @@ def _update_cause(row: Invocation, storage: TableReader) -> Cause:
     queue = f", and {before:,} more are before it" if before else ""
     text = f"it is an update, which its run {encode_invocation_id(run.id)} answers in ctx.handle_updates{queue}"
     return Cause(text, row.status_ms, leads_to=run.id)
+
+
+def _gathering_cause(row: Invocation, gatherings: Gatherings) -> Cause:
+    held, rule = row.membership, row.flow and row.flow.gather
+    assert held is not None
+    assert rule is not None
+    if held.phase is MemberPhase.IN_BATCH:
+        text = f"it is an item of the batch {encode_invocation_id(held.other)}"
+        return Cause(text, row.modified_ms, leads_to=held.other)
+    found = gatherings(held.gathering)
+    if found is not None and found.running is not None and found.running.id != row.id and not found.timer_ms:
+        which = "which it has cancelled" if found.is_cancelling else "since two never run at once"
+        text = f"it waits for the end of the earlier call {encode_invocation_id(found.running.id)}, {which}"
+        return Cause(text, row.status_ms, leads_to=found.running.id)
+    due = f"at {format_time(found.timer_ms)}" if found is not None and found.timer_ms else "when its wait is over"
+    if rule.batch:
+        size = "" if found is None else f", which has {found.items:,} of {rule.batch:,} items"
+        remedy = f"the batch starts when it is full, or else {due}; `cancel` takes the item out before"
+        return Cause(f"it waits in a batch{size}", row.status_ms, remedy)
+    text = "it is debounced" if rule.debounce_ms else "it waits for the end of earlier calls"
+    return Cause(text, row.status_ms, f"it starts {due}, unless a later call supersedes it")
 
 
 def _lock_cause(row: Invocation, storage: TableReader) -> Cause:

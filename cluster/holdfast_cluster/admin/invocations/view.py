@@ -158,6 +158,8 @@ def describe_wait(row: Invocation, storage: TableReader) -> list[str]:
 
 def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[str]]) -> list[str]:
     match row.status:
+        case Status.SCHEDULED if row.is_gathered:
+            return [_describe_gathering(row)]
         case Status.SCHEDULED:
             return [f"its start at {format_time(row.execute_at_ms)}"]
         case Status.INBOXED if row.is_waiting_update:
@@ -187,6 +189,14 @@ def awaited_limit(row: Invocation) -> str:
     """Return the name of the limit that a LIMITED invocation waits for."""
     assert row.flow is not None, "a LIMITED invocation has limits"
     return row.flow.uses[row.permits_held].name
+
+
+def _describe_gathering(row: Invocation) -> str:
+    assert row.flow is not None
+    assert row.flow.gather is not None
+    if row.flow.gather.batch:
+        return "its batch"
+    return "the end of its debounce" if row.flow.gather.debounce_ms else "the end of the call that it has cancelled"
 
 
 def _describe_lock(row: Invocation, storage: TableReader) -> str:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
+from holdfast_partition_processor.machine.gathering import batches, members
 from holdfast_partition_processor.machine.invocation import (
     failure_handler,
     left_calls,
@@ -53,6 +54,7 @@ from holdfast_partition_processor.model.command import (
     WithdrawAttempt,
 )
 from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
@@ -82,6 +84,8 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) ->
     if command.execute_at_ms > context.now_ms:
         status = Status.SCHEDULED
         context.set_timer(command.execute_at_ms, t.timer(TimerKind.START, command.id))
+    elif command.flow is not None and command.flow.gather is not None:
+        status = Status.SCHEDULED
     elif target.type is _EXCLUSIVE:
         position = locks.enter(context, t.object_group(target.service, target.key or ""), command.id)
         if position is not None:
@@ -134,6 +138,8 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) ->
         runs = row.status is Status.INVOKED
     if command.flow is not None:
         set_deadline(context, row)
+        if command.flow.gather is not None and command.execute_at_ms <= context.now_ms:
+            row = members.join(context, row, command.input, command.stamp)
         if command.flow.expires_ms > 0 and not runs:
             context.set_timer(_expiry_ms(row), _expiry_timer(row))
     sub = command.id[8:] + command.id[:8]  # `sortable_id`
@@ -162,7 +168,20 @@ def _with_permits(context: ApplyContext, row: Invocation) -> Invocation:
 
 
 def admit(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Run a delayed invocation that is due, or queue it until its virtual object is free."""
+    """Let a delayed or restarted invocation join its gathering, or else `enter`."""
+    flow = update.row.flow
+    # One that was reset while it was paused is still a member. An item with a journal has run alone, and continues so.
+    if flow is None or flow.gather is None or update.row.membership or (flow.gather.batch and update.commands > 1):
+        enter(context, update)
+        return
+    first = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
+    assert first is not None, "an invocation that has not completed has its input"
+    update.row = members.join(context, update.row, first.raw[HEADER_BYTES:], None)
+    update.save(context, Status.SCHEDULED)
+
+
+def enter(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Run an invocation that is due, or queue it until its virtual object is free."""
     if update.row.target.type is HandlerType.EXCLUSIVE:
         position = locks.enter(context, update.object, update.id)
         if position is not None:
@@ -389,10 +408,18 @@ def finish(
         update.row = row = replace(row, unread_signals=row.signals)
     if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.
         failure = row.stop.cause
+    is_fault = failure is not None
     if row.flow is not None:
+        if row.membership is not None:
+            members.leave(context, row)
+            if row.membership.phase is MemberPhase.CANCELLING and failure == CANCELLED:
+                failure = members.superseded(row.membership.other)
+            is_fault = failure is not None and not members.was_superseded(row, failure)
+        elif row.flow.is_batch:
+            batches.answer(context, row.id, value, failure)
         if row.deadline_at_ms:
             context.drop_timer(row.deadline_at_ms, t.timer(TimerKind.DEADLINE, row.id))
-        if failure is not None and row.flow.on_failure is not None:
+        if failure is not None and is_fault and row.flow.on_failure is not None:
             failure_handler.call(context, row, row.flow.on_failure, failure)
     is_exclusive = row.target.type is _EXCLUSIVE
     if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:
@@ -402,7 +429,7 @@ def finish(
     if row.may_have_detached_steps and not by_end:
         context.actions.append(DetachedStepsKilled(row))
     context.actions.append(InvocationCompleted(row.id, value, failure))
-    context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, failure is not None))
+    context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault))
     for sink in row.sinks:
         context.respond(sink, value, failure)
     if row.updates:

@@ -48,7 +48,8 @@ def retain(context: ApplyContext, update: InvocationUpdate, value: bytes | None,
 
     ``longest_ms`` is its `retention_ms`."""
     row = update.row
-    if value is not None and (row.journal_retention_ms <= 0 or context.format < RESULT_IN_JOURNAL_FORMAT):
+    stays_in_journal = row.output_index and row.journal_retention_ms > 0  # The item of a batch has no Output frame.
+    if value is not None and (not stays_in_journal or context.format < RESULT_IN_JOURNAL_FORMAT):
         context.storage.put(t.OUTPUT, update.sub, b"", value)
     context.set_timer(row.completed_ms + longest_ms, t.timer(_PURGE, row.id))
     if row.journal_retention_ms <= 0:
@@ -102,7 +103,7 @@ def _stream_due_ms(row: Invocation) -> int:
 def purge_journal(context: ApplyContext, update: InvocationUpdate) -> None:
     """Delete the invocation's journal, events and log lines, but not its result."""
     row = update.row
-    if row.failure is None and context.format >= RESULT_IN_JOURNAL_FORMAT:
+    if row.failure is None and row.output_index and context.format >= RESULT_IN_JOURNAL_FORMAT:
         context.storage.put(t.OUTPUT, update.sub, b"", result_value(context.storage, row))
     _clear_journal(context, update)
 

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import (
@@ -31,7 +32,7 @@ from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, Messag
 
 SAME_CANCELLATION_MS = 60_000
 """The time within which a deadline and another cancellation count as one."""
-_CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())
+CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void())
 
 
 def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
@@ -107,6 +108,9 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     if update.row.is_waiting_update:
         context.reply(command.request, Outcome.INVALID, workflow_updates.CANNOT_CANCEL)
         return
+    if members.withdraw(context, update.row, lifecycle.CANCELLED):
+        context.reply(command.request, Outcome.APPENDED)
+        return
     if not update.row.has_started:
         lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)
         lifecycle.finish(context, update, None, lifecycle.CANCELLED)
@@ -115,7 +119,7 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
     context.reply(command.request, Outcome.APPENDED)
     is_from_caller = not command.request
     if not (is_from_caller and update.row.stop is not None and was_just_cancelled(context, update)):
-        request_cancel(context, update, _CANCEL)
+        request_cancel(context, update, CANCEL)
 
 
 def apply_cancel_by_event(context: ApplyContext, command: c.CancelByEvent) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import lifecycle, signals
 from holdfast_partition_processor.machine.invocation.queries import pending_calls
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
@@ -45,6 +46,8 @@ def reach_deadline(context: ApplyContext, update: InvocationUpdate) -> None:
     """Handle the timer of a deadline."""
     row = update.row
     cause = deadline_failure(row)
+    if members.withdraw(context, row, cause):
+        return
     if row.status is not Status.INVOKED and not row.has_reached_app:
         lifecycle.report_to_trace(context, update, cause)
         lifecycle.finish(context, update, None, cause)

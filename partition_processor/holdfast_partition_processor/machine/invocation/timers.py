@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import topics
+from holdfast_partition_processor.machine.gathering import gatherings, members
 from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
@@ -81,6 +82,9 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
     if kind in topics.TIMERS:
         topics.on_timer(context, kind, invocation_id, extra)
         return
+    if kind is TimerKind.GATHERING:
+        gatherings.on_timer(context, invocation_id)
+        return
     if kind is TimerKind.LIMIT:
         permits.on_timer(context, invocation_id)
         return
@@ -96,7 +100,8 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
             lifecycle.start_attempt(context, update)
         case TimerKind.EXPIRY, _ if _expires_now(update.row, extra):
             failure = lifecycle.EXPIRED if context.format >= 3 else _EXPIRED_BEFORE_FORMAT_3
-            lifecycle.finish(context, update, None, failure)
+            if not members.withdraw(context, update.row, failure):
+                lifecycle.finish(context, update, None, failure)
         case TimerKind.DEADLINE, status if status is not _COMPLETED and update.row.deadline_at_ms:
             stopping.reach_deadline(context, update)
         case TimerKind.PURGE_JOURNAL, Status.COMPLETED:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
+from holdfast_partition_processor.machine.gathering import batches
 from holdfast_partition_processor.machine.invocation import (
     attributes,
     checkpoint,
@@ -135,7 +136,12 @@ def _suspension(context: ApplyContext, update: InvocationUpdate, frame: c.Stored
 
 
 def _checkpoint(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.Checkpoint) -> bool:
-    checkpoint.apply_checkpoint(context, update, message)
+    if not message.left_out:
+        checkpoint.apply_checkpoint(context, update, message)
+    elif (rest := batches.leave_out(context, update.id, frozenset(message.left_out))) is not None:
+        checkpoint.apply_checkpoint(context, update, ep.Checkpoint(input=rest, awakeables=update.row.awakeables))
+    else:
+        lifecycle.finish(context, update, None, batches.NO_VALID_ITEM)
     return True
 
 

@@ -34,7 +34,9 @@ def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> 
     if update is None or update.row.status is Status.COMPLETED:
         return
     awaits_hold = any(hold.is_waiting for hold in update.row.holds)
-    if update.row.status is Status.LIMITED or awaits_hold or any(step.waits_since_ms for step in update.steps):
+    # The run that a gathered call waits for may be queued, or may not exist yet.
+    is_queued = update.row.status is Status.LIMITED or update.row.is_gathered
+    if is_queued or awaits_hold or any(step.waits_since_ms for step in update.steps):
         context.send(c.QueuedCallFound(command.holder, command.attempt))
         return
     budget = min(command.budget, c.SEARCH_BUDGET_MAX)

@@ -207,6 +207,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         stream=row.stream,
         flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
         input_digest=row.input_digest,
+        membership=None if row.status is Status.COMPLETED else row.membership,
         resets=(*row.resets, record),
     )
     return references.after_reset(row, new)

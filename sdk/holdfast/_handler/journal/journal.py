@@ -376,6 +376,10 @@ class Journal:
         """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
         return self._waiting.get(completion_id)
 
+    def open_steps(self) -> list[int]:
+        """Return the completion ids of the steps whose results were not delivered."""
+        return [number for number, waiter in self._waiting.items() if getattr(waiter, "is_step", False)]
+
     def is_needed(self, completion_id: int) -> bool:
         """Return whether delivering this result may have an effect now, unlike one that the handler does not await."""
         waiter = self._waiting.get(completion_id)

@@ -1,0 +1,1 @@
+"""Debounce, batches and ``cancel_running``; `model.gathering` describes the mechanism."""

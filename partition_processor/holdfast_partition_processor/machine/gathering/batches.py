@@ -1,0 +1,186 @@
+"""Batches: the items of a gathering become the input of one further invocation, whose result answers their calls.
+
+An item's row in BATCH_ITEMS is under its gathering while the batch is open, and then under the batch's *run*. One
+command moves all of them and starts the run, so each item is in exactly one batch.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from hashlib import blake2b
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.flow_rules import oversized_item
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.failure_handler import METADATA_ENTRIES_MAX, TEXT_CHARACTERS_MAX
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.gathering import BatchItem, Member, Stamp, Verdict
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
+from holdfast_partition_processor.model.tables import Gathering
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.events import CODED_HEADER
+from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.gathering import Item, ItemFailure, pack, unpack_items, unpack_results
+from holdfast_proto.identifiers import SCHEDULE_HEADER
+
+NO_VALID_ITEM = c.Failure(400, "the handler can't take the items of this batch; see the errors of their own calls")
+_NO_RESULTS = c.Failure(500, "the run of the batch did not return one result for each item")
+_WANTS_CODEC = (CODED_HEADER, SCHEDULE_HEADER)
+_TIME_PART = slice(PARTITION_KEY_BYTES, PARTITION_KEY_BYTES + 6)
+
+
+def size_of(input: bytes) -> int:
+    """Return what an input, as in `Invoke`, counts toward ``batch_bytes``."""
+    return len(_parsed(input).value.content)
+
+
+def refuse(context: ApplyContext, command: c.JoinGathering, size: int) -> None:
+    """End a call whose item fits into no batch."""
+    _end(context, command.member, None, c.Failure(413, oversized_item(command.rule, size)))
+
+
+def add(context: ApplyContext, row: Gathering, command: c.JoinGathering, size: int) -> Gathering:
+    item = BatchItem(command.member, row.arrivals, command.stamp, command.call_seed, command.input)
+    context.storage.put(t.BATCH_ITEMS, command.id, _sub(command.member), item)
+    return replace(row, items=row.items + 1, item_bytes=row.item_bytes + size, arrivals=row.arrivals + 1)
+
+
+def remove(context: ApplyContext, row: Gathering, command: c.LeaveGathering) -> Gathering:
+    """Take an item out of the open batch, if it is in it."""
+    item = context.storage.get(t.BATCH_ITEMS, command.id, _sub(command.member))
+    if item is None:
+        return row
+    context.storage.delete(t.BATCH_ITEMS, command.id, _sub(command.member))
+    if command.cause is not None:
+        _end(context, command.member, None, command.cause)
+    return replace(row, items=row.items - 1, item_bytes=row.item_bytes - size_of(item.input))
+
+
+def close(context: ApplyContext, row: Gathering) -> Gathering:
+    """Start the run of the open batch, and return the gathering's row without items."""
+    latest, rule = row.latest, row.latest.rule
+    items = [item for _, item in context.storage.scan(t.BATCH_ITEMS, latest.id)]
+    items = _in_order(items, by_stamps=latest.target.key is None)
+    context.storage.delete_group(t.BATCH_ITEMS, latest.id)
+    if items:
+        run = _run_id(context, latest.id, items)
+        flow = replace(
+            latest.flow,
+            expires_ms=rule.expires_ms, deadline_ms=rule.deadline_ms, on_failure=None, gather=None, is_batch=True,
+        )  # fmt: skip
+        context.send(
+            c.Invoke(
+                id=run,
+                target=latest.target,
+                input=_input([_parsed(item.input) for item in items]),
+                by=c.InvokedBy.SERVICE,
+                by_id=items[0].member.id,
+                journal_retention_ms=latest.journal_retention_ms,
+                flow=flow,
+                deployment=latest.deployment,
+            )
+        )
+        for position, item in enumerate(items):
+            context.storage.put(t.BATCH_ITEMS, run, t.number_key(position), BatchItem(item.member))
+            context.send(c.GatheringVerdict(item.member.id, item.member.ticket, Verdict.TAKE, run))
+    return replace(row, items=0, item_bytes=0)
+
+
+def _in_order(items: list[BatchItem], by_stamps: bool) -> list[BatchItem]:
+    """Sort by arrival. With ``by_stamps``, the items of each origin then swap places to be in that origin's order."""
+    arrived = sorted(items, key=lambda item: item.sequence)
+    if not by_stamps:
+        return arrived
+    origins: dict[int, list[BatchItem]] = defaultdict(list)
+    for item in sorted(arrived, key=lambda item: _stamp(item).position):
+        origins[_stamp(item).origin].append(item)
+    queues = {origin: iter(found) for origin, found in origins.items()}
+    return [next(queues[_stamp(item).origin]) for item in arrived]
+
+
+def _stamp(item: BatchItem) -> Stamp:
+    assert item.stamp is not None, "the batch is open"
+    return item.stamp
+
+
+def _run_id(context: ApplyContext, gathering: bytes, items: list[BatchItem]) -> bytes:
+    """Derive the run's id from its items, so that after a restore only the same batch gets the same references."""
+    digest = b"".join(item.member.id + b"%d," % item.call_seed for item in items)
+    while True:
+        digest = blake2b(digest, digest_size=10).digest()
+        run = gathering[:PARTITION_KEY_BYTES] + items[0].member.id[_TIME_PART] + digest
+        is_new = context.storage.get_invocation(t.sortable_id(run)) is None
+        if is_new and next(context.storage.scan(t.BATCH_ITEMS, run, limit=1), None) is None:
+            return run
+
+
+def _input(entries: list[pb.InputCommandMessage]) -> bytes:
+    """Return the run's input. It has only the headers on which all items agree, since one may name a tenant."""
+    pairs = [{(header.key, header.value) for header in entry.headers} for entry in entries]
+    common = pairs[0].intersection(*pairs[1:])
+    headers = [header for header in entries[0].headers if (header.key, header.value) in common]
+    items = [
+        Item(entry.value.content, any(header.key in _WANTS_CODEC for header in entry.headers)) for entry in entries
+    ]
+    return pb.InputCommandMessage(headers=headers, value=pb.Value(content=pack(items))).SerializeToString()
+
+
+def leave_out(context: ApplyContext, run: bytes, positions: Collection[int]) -> bytes | None:
+    """Let the calls of these items run alone. Return the run's new input, or None if it can't go on."""
+    first = context.storage.get(t.JOURNAL, t.sortable_id(run), t.number_key(0))
+    assert first is not None, "a running invocation has its input"
+    items = unpack_items(_parsed(first.raw[HEADER_BYTES:]).value.content) or []
+    members = list(context.storage.scan(t.BATCH_ITEMS, run))
+    if len(members) != len(items):
+        return None  # The run was restarted, so its calls have been answered.
+    kept: list[Item] = []
+    for position, (sub, held) in enumerate(members):
+        if position in positions:
+            context.storage.delete(t.BATCH_ITEMS, run, sub)
+            context.send(c.GatheringVerdict(held.member.id, held.member.ticket, Verdict.ALONE))
+        else:
+            kept.append(items[position])
+    return pack(kept) if kept else None
+
+
+def answer(context: ApplyContext, run: bytes, value: bytes | None, failure: c.Failure | None) -> None:
+    """End the calls of a run that has ended, each with its own result or with the run's failure."""
+    members = [item.member for _, item in context.storage.scan(t.BATCH_ITEMS, run)]
+    context.storage.delete_group(t.BATCH_ITEMS, run)
+    results = unpack_results(value or b"")
+    if results is None or len(results) != len(members):
+        shared = _shortened(failure or _NO_RESULTS)
+        for member in members:
+            _end(context, member, None, shared)
+        return
+    for member, result in zip(members, results, strict=True):
+        if isinstance(result, ItemFailure):
+            _end(context, member, None, c.Failure(result.code & 0xFFFFFFFF, result.message, result.metadata))
+        else:
+            _end(context, member, result, None)
+
+
+def _shortened(failure: c.Failure) -> c.Failure:
+    """Limit a failure of which each item gets a copy."""
+    entries = failure.metadata[:METADATA_ENTRIES_MAX]
+    metadata = tuple((name[:TEXT_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]) for name, text in entries)
+    return c.Failure(failure.code, failure.message[:TEXT_CHARACTERS_MAX], metadata)
+
+
+def _end(context: ApplyContext, member: Member, value: bytes | None, failure: c.Failure | None) -> None:
+    context.send(c.GatheringVerdict(member.id, member.ticket, Verdict.END, value=value or b"", failure=failure))
+
+
+def _sub(member: Member) -> bytes:
+    return member.id + b"%d" % member.ticket
+
+
+def _parsed(input: bytes) -> pb.InputCommandMessage:
+    try:
+        return pb.InputCommandMessage.FromString(input)
+    except DecodeError:
+        return pb.InputCommandMessage()  # A log may hold any input.

@@ -1,0 +1,52 @@
+"""Carries out what a gathering has decided about one of its members."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from msgspec.structs import replace
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.gathering import members
+from holdfast_partition_processor.machine.invocation import lifecycle, signals
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.model.command import GatheringVerdict
+from holdfast_partition_processor.model.gathering import MemberPhase, Membership, Verdict
+from holdfast_partition_processor.model.invocation import Status
+
+
+def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
+    """Ignore the verdict if the member has ended meanwhile. It has then told its gathering."""
+    update = load(context, command.id)
+    held = None if update is None or update.row.status is Status.COMPLETED else update.row.membership
+    if update is None or held is None or held.ticket != command.ticket:
+        return
+    if command.verdict is not Verdict.SUPERSEDE and update.row.status is not Status.SCHEDULED:
+        return  # A log may hold any command.
+    match command.verdict:
+        case Verdict.START:
+            update.row = replace(update.row, membership=replace(held, phase=MemberPhase.RELEASED))
+            lifecycle.enter(context, update)
+        case Verdict.SUPERSEDE:
+            # A second cancellation would interrupt a run while it undoes its work.
+            if update.row.is_gathered or not update.row.cancelled_ms:
+                _supersede(context, update, replace(held, phase=MemberPhase.CANCELLING, other=command.other))
+        case Verdict.TAKE:
+            taken = replace(held, phase=MemberPhase.IN_BATCH, other=command.other)
+            update.save(context, Status.SCHEDULED, membership=taken)
+        case Verdict.END:
+            lifecycle.finish(context, update, None if command.failure else command.value, command.failure)
+        case Verdict.ALONE:
+            update.row = replace(update.row, membership=None)
+            lifecycle.enter(context, update)
+        case _:
+            assert_never(command.verdict)
+
+
+def _supersede(context: ApplyContext, update: InvocationUpdate, held: Membership) -> None:
+    is_running = update.row.has_started and update.row.status is not Status.SCHEDULED  # After a reset it may be both.
+    update.row = replace(update.row, membership=held)
+    if is_running:
+        signals.request_cancel(context, update, signals.CANCEL)
+    else:
+        lifecycle.finish(context, update, None, members.superseded(held.other))

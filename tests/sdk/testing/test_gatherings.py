@@ -1,0 +1,571 @@
+"""Debounce, batches and ``cancel_running`` through the public API, on the test engine."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import zlib
+from typing import Any
+
+import pytest
+
+from holdfast import (
+    Cancelled,
+    Context,
+    DefinitionError,
+    Event,
+    IngressError,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+)
+from holdfast.testing import Engine
+from holdfast_cluster.admin.invocations.explanation import explain
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_proto import admin_pb2
+from tests.sdk.testing.step_tools import row_of, submit
+from tests.waiting import until
+
+app = Service("app")
+pages = VirtualObject("pages")
+SERVICES = [app, pages]
+done: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _clean() -> None:
+    done.clear()
+
+
+def note(what: Any) -> None:
+    done.append(what)
+
+
+@app.handler
+async def failed(ctx: Context, error: TerminalError, input: Any = None) -> None:
+    await ctx.run(note, ["failed", input, error.code])
+
+
+@app.handler(debounce="5s", max_wait="20s", per="{input.page}", on_failure=failed)
+async def index(ctx: Context, page: str, text: str, seconds: int = 0) -> str:
+    await ctx.run(note, text)
+    await ctx.sleep(seconds)
+    return text
+
+
+@app.handler(cancel_running=True, on_failure=failed)
+async def build(ctx: Context, name: str) -> str:
+    try:
+        await ctx.run(note, f"start {name}")
+        await ctx.sleep("1h")
+    except Cancelled:
+        await ctx.sleep("5m")
+        await ctx.run(note, f"undone {name}")
+        raise
+    return name
+
+
+@app.handler(batch=3, max_wait="10s", batch_bytes=20, on_failure=failed)
+async def double(ctx: Context, numbers: list[int]) -> list[int | TerminalError]:
+    await ctx.run(note, numbers)
+    if 99 in numbers:
+        await ctx.sleep("1h")
+    if 13 in numbers:
+        raise TerminalError("unlucky", code=418)
+    return [2 * number if number >= 0 else TerminalError("negative", code=422) for number in numbers]
+
+
+@pages.handler(batch=2, max_wait="10s")
+def append(ctx: ObjectContext, words: list[str]) -> None:
+    ctx.set("words", [*ctx.get("words", list[str], []).result(), *words])
+
+
+@pages.handler(cancel_running=True)
+async def replace_all(ctx: ObjectContext, word: str) -> None:
+    ctx.set("words", [word])
+
+
+@pages.handler
+async def read(ctx: ObjectContext) -> list[str]:
+    return await ctx.get("words", list[str], [])
+
+
+async def outcome(handle: Any) -> Any:
+    """Return the call's result, or the code of its error."""
+    try:
+        return await handle.result()
+    except TerminalError as error:
+        return f"error {error.code}"
+
+
+async def outcomes(handles: list[Any]) -> list[Any]:
+    return [await outcome(handle) for handle in handles]
+
+
+def why(engine: Engine, handle: Any) -> admin_pb2.Cause:
+    return explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, handle.id)).invocations[0].causes[0]
+
+
+def untyped(handler: Any) -> Any:
+    """Return a target with the handler's name that takes any input, as a client in another language has."""
+
+    async def anything(ctx: Context, value: Any) -> Any: ...
+
+    return Service(handler.service).handler(name=handler.name)(anything)
+
+
+# ------------------------------------------------------------ debounce
+
+
+async def test_the_last_call_of_each_key_runs_after_the_pause_and_the_others_are_told() -> None:
+    async with Engine(SERVICES) as engine:
+        first = await engine.send(index, "a", "1", idempotency_key="first")
+        other = await engine.send(index, "b", "2")
+        await engine.advance("4s")
+        last = await engine.send(index, "a", "3")
+        await engine.send(index, "a", "1", idempotency_key="first")
+        assert why(engine, last).text == "it is debounced"
+        await engine.crash("node")
+        await engine.advance("4s")
+        assert done == ["2"]
+        assert await outcomes([other, last]) == ["2", "3"]
+        with pytest.raises(TerminalError) as told:
+            await first.result()
+        assert (told.value.code, told.value.metadata) == (409, {"superseded_by": last.id})
+        await engine.advance("2m")
+        assert done == ["2", "3"], "on_failure is not called"
+        assert list(engine._driver.node.storage.scan(t.GATHERINGS, b"")) == []
+
+
+async def test_debounced_runs_never_overlap_and_a_waiting_call_is_still_superseded() -> None:
+    async with Engine(SERVICES) as engine:
+        slow = await engine.send(index, "a", "slow", 600)
+        await engine.advance("6s")
+        second = await engine.send(index, "a", "second")
+        await engine.advance("1m")
+        assert why(engine, second).leads_to == slow.id
+        third = await engine.send(index, "a", "third")
+        await engine.advance("1m")
+        assert done == ["slow"]
+        assert await outcomes([slow, second, third]) == ["slow", "error 409", "third"]
+
+
+@pytest.mark.parametrize("ending", [c.Cancel, c.Kill])
+@pytest.mark.parametrize("after", ["1s", "6s"], ids=["waiting", "running"])
+async def test_ending_a_debounced_call_frees_its_key(ending: type, after: str) -> None:
+    async with Engine(SERVICES) as engine:
+        ended = await engine.send(index, "a", "ended", 10**6)
+        await engine.advance(after)
+        submit(engine, ending, ended.id)
+        await engine.send(index, "a", "next")
+        await engine.advance("5s")
+        assert (await outcome(ended), done[-1]) == ("error 409", "next")
+
+
+async def test_keys_that_differ_only_at_their_far_end_are_separate_and_a_missing_one_is_refused() -> None:
+    async with Engine(SERVICES) as engine:
+        handles = [await engine.send(index, "x" * 500 + end, end) for end in "ab"]
+        assert await outcomes(handles) == ["a", "b"]
+        with pytest.raises(IngressError, match=r"no value for \{input.page\}"):
+            await engine.send(index, "", "nowhere")
+
+
+async def test_a_delayed_call_supersedes_only_when_its_delay_has_ended() -> None:
+    async with Engine(SERVICES) as engine:
+        delayed = await engine.options(delay="1m").send(index, "a", "delayed")
+        assert await engine.call(index, "a", "now") == "now"
+        await engine.advance("53s")
+        overtaken = await engine.send(index, "a", "overtaken")
+        assert await outcomes([overtaken, delayed]) == ["error 409", "delayed"]
+
+
+# ------------------------------------------------------------ cancel_running
+
+
+async def test_the_last_call_starts_when_the_cancelled_run_has_undone_its_work() -> None:
+    async with Engine(SERVICES) as engine:
+        handles = []
+        for name in "abc":
+            handles.append(await engine.send(build, name))
+            await engine.advance("2m")
+        assert (done, why(engine, handles[2]).leads_to) == (["start a"], handles[0].id)
+        assert await outcomes(handles) == ["error 409", "error 409", "c"]
+        assert done == ["start a", "undone a", "start c"]
+        with pytest.raises(TerminalError) as told:
+            await handles[0].result()
+        assert told.value.metadata == {"superseded_by": handles[1].id}
+
+
+async def test_a_run_that_is_already_undoing_is_not_interrupted() -> None:
+    async with Engine(SERVICES) as engine:
+        first = await engine.send(build, "a")
+        await engine.settle()
+        await engine.cancel(first.id)
+        await engine.advance("2m")
+        assert await engine.call(build, "b") == "b"
+        assert (done[:2], ["failed", "a", 409] in done) == (["start a", "undone a"], True)
+
+
+async def test_a_run_that_backs_off_is_cancelled_too() -> None:
+    service = Service("flaky")
+
+    def attempt(name: str) -> None:
+        if name == "old":
+            raise ConnectionError("down")
+
+    @service.handler(cancel_running=True, retry=RetryPolicy(initial_interval="1h", max_interval="1h"))
+    async def work(ctx: Context, name: str) -> None:
+        await ctx.run(attempt, name)
+
+    async with Engine([service]) as engine:
+        start, old = engine.now, await engine.send(work, "old")
+        await engine.settle()
+        await engine.call(work, "new")
+        assert (await outcome(old), (engine.now - start).total_seconds() < 60) == ("error 409", True)
+
+
+@pytest.mark.parametrize("name", ["in_a_task", "in_a_thread"])
+async def test_the_new_run_waits_for_the_thread_of_a_cancelled_step(name: str) -> None:
+    service, gate = Service("threads"), threading.Event()
+
+    def write(name: str) -> None:
+        note(f"begin {name}")
+        assert name != "old" or gate.wait(60)
+        note(f"end {name}")
+
+    @service.handler(cancel_running=True)
+    async def in_a_task(ctx: Context, name: str) -> None:
+        await ctx.run(write, name)
+
+    @service.handler(cancel_running=True)
+    def in_a_thread(ctx: Context, name: str) -> None:
+        ctx.run(write, name).result()
+
+    work = in_a_task if name == "in_a_task" else in_a_thread
+    async with Engine([service]) as engine:
+        old = await engine.send(work, "old")
+        await until(lambda: done)
+        new = await engine.send(work, "new")
+        await until(lambda: row_of(engine, old.id).commands > 2)  # It has either ended, or begun to wait.
+        gate.set()
+        assert await outcomes([old, new]) == ["error 409", None]
+        assert done == ["begin old", "end old", "begin new", "end new"]
+
+
+async def test_a_cancelled_async_step_is_stopped_and_a_cancelled_callee_is_awaited() -> None:
+    service = Service("parent")
+
+    async def hang(name: str) -> None:
+        note(f"step of {name}")
+        if name == "a":
+            await asyncio.Event().wait()
+
+    @service.handler
+    async def child(ctx: Context, name: str) -> str:
+        return await build(ctx, name)
+
+    @service.handler(cancel_running=True)
+    async def parent(ctx: Context, name: str) -> None:
+        await asyncio.gather(ctx.call(child, name), ctx.run(hang, name))
+
+    async with Engine([service]) as engine:
+        await engine.send(parent, "a")
+        await until(lambda: len(done) == 2)
+        await engine.call(parent, "b")
+        assert (done[2], sorted(done[3:])) == ("undone a", ["start b", "step of b"])
+
+
+async def test_a_call_that_has_nothing_to_cancel_keeps_its_place_among_the_calls_of_its_object() -> None:
+    service = Service("caller")
+
+    @service.handler
+    async def write_and_read(ctx: Context) -> list[str]:
+        ctx.send(replace_all["home"], "new")
+        return await ctx.call(read["home"])
+
+    async with Engine([pages, service]) as engine:
+        assert await engine.call(write_and_read) == ["new"]
+
+
+# ------------------------------------------------------------ batches
+
+
+async def test_a_batch_starts_by_count_by_bytes_or_by_time_and_each_caller_gets_its_own_result() -> None:
+    async with Engine(SERVICES) as engine:
+        handles = [await engine.send(double, number) for number in (1, -2, 3, 10**14, 10**9, 4)]
+        await engine.crash("node")
+        await engine.advance("9s")
+        assert [each for each in done if each[0] != "failed"] == [[1, -2, 3], [10**14]]
+        assert why(engine, handles[-1]).text == "it waits in a batch, which has 2 of 3 items"
+        assert await outcomes(handles) == [2, "error 422", 6, 2 * 10**14, 2 * 10**9, 8]
+        assert (done[-1], ["failed", -2, 422] in done) == ([10**9, 4], True)
+        assert list(engine._driver.node.storage.scan_groups(t.BATCH_ITEMS, b"")) == []
+
+
+async def test_an_item_of_a_wrong_type_is_refused_alone() -> None:
+    async with Engine(SERVICES) as engine:
+        handles = [await engine.send(untyped(double), item) for item in (1, "two", 3, "four")]
+        assert await outcomes(handles) == [2, "error 400", 6, "error 400"]
+        await engine.settle()
+        assert sorted(done, key=str) == [["failed", "four", 400], ["failed", "two", 400], [1, 3]]
+
+
+async def test_an_item_that_fits_into_no_batch_is_refused() -> None:
+    service = Service("caller")
+
+    @service.handler
+    async def forward(ctx: Context, number: int) -> int:
+        return await ctx.call(double, number)
+
+    async with Engine([app, service]) as engine:
+        with pytest.raises(IngressError, match="batch_bytes"):
+            await engine.send(untyped(double), "x" * 20)
+        assert await outcome(await engine.send(forward, -(2**63) + 1)) == "error 422", "exactly 20 bytes"
+        assert await outcome(await engine.send(forward, 10**20)) == "error 413"
+
+
+async def test_the_failure_of_a_run_reaches_each_call_and_its_failure_handler() -> None:
+    async with Engine(SERVICES) as engine:
+        assert await outcomes([await engine.send(double, number) for number in (1, 13)]) == ["error 418"] * 2
+        await engine.settle()
+        assert sorted(done[1:]) == [["failed", 1, 418], ["failed", 13, 418]]
+
+
+@pytest.mark.parametrize("ending", [c.Cancel, c.Kill])
+async def test_a_call_that_is_ended_leaves_an_open_batch(ending: type) -> None:
+    async with Engine(SERVICES) as engine:
+        handles = [await engine.send(double, number) for number in (1, 2)]
+        submit(engine, ending, handles[0].id)
+        handles += [await engine.send(double, number) for number in (3, 4)]
+        assert await outcomes(handles) == ["error 409", 4, 6, 8]
+        assert [2, 3, 4] in done
+
+
+async def test_a_call_whose_item_is_being_processed_is_not_told_that_it_was_cancelled() -> None:
+    async with Engine(SERVICES) as engine:
+        late = await engine.options(deadline="1m").send(double, 1)
+        early = await engine.options(deadline="1s").send(double, 2)
+        await engine.advance("2s")
+        cancelled, killed = await engine.send(double, 99), await engine.send(double, 3)
+        await engine.cancel(cancelled.id)
+        submit(engine, c.Kill, killed.id)
+        assert await outcomes([late, early, cancelled, killed]) == [2, "error 408", 198, "error 409"]
+
+
+@pytest.mark.parametrize("ending", [c.Cancel, c.Kill])
+async def test_ending_a_run_fails_its_calls_and_no_later_one(ending: type) -> None:
+    async with Engine(SERVICES) as engine:
+        handles = [await engine.send(double, number) for number in (99, 1, 2, 3)]
+        await engine.settle()
+        submit(engine, ending, why(engine, handles[0]).leads_to)
+        assert await outcomes(handles) == ["error 409"] * 3 + [6]
+
+
+async def test_the_batches_of_an_object_run_in_order_also_around_a_wrong_item() -> None:
+    async with Engine(SERVICES) as engine:
+        loose = VirtualObject("pages").handler(name="append")(untyped(append).definition.function)
+        for word in ("a", 1, "b", "c", "d"):
+            await engine.send(loose["home"], word)
+        await engine.call(append["other"], "z")
+        assert await engine.call(read["home"]) == ["a", "b", "c", "d"]
+
+
+async def test_a_pause_closes_a_debounced_batch_and_only_common_headers_reach_it() -> None:
+    service = Service("headers")
+
+    @service.handler(batch=10, debounce="2s", max_wait="1m")
+    async def seen(ctx: Context, items: list[int]) -> None:
+        await ctx.run(note, [items, ctx.headers.get("region"), ctx.headers.get("tenant")])
+
+    async with Engine([service]) as engine:
+        for number in range(3):
+            await engine.options(headers={"region": "eu", "tenant": str(number // 2)}).send(seen, number)
+            await engine.advance("1s")
+        await engine.advance("1s")
+        assert done == [[[0, 1, 2], "eu", None]]
+
+
+async def test_a_handler_under_the_limit_of_the_batch_that_it_awaits_does_not_block_it() -> None:
+    service = Service("limited", limit=1)
+
+    @service.handler(batch=2, max_wait="5s")
+    async def inner(ctx: Context, items: list[int]) -> list[int]:
+        return items
+
+    @service.handler
+    async def outer(ctx: Context, number: int) -> int:
+        return await ctx.call(inner, number)
+
+    async with Engine([service], replay="never") as engine:
+        start = engine.now
+        assert await asyncio.gather(engine.call(outer, 1), engine.call(outer, 2)) == [1, 2]
+        assert (engine.now - start).total_seconds() < 20
+
+
+async def test_a_wrong_number_of_results_fails_every_call() -> None:
+    service = Service("short")
+
+    @service.handler(batch=2, max_wait="5s")
+    async def some(ctx: Context, items: list[int]) -> list[int]:
+        return items[1:]
+
+    async with Engine([service]) as engine:
+        assert await outcomes([await engine.send(some, number) for number in (1, 2)]) == ["error 500"] * 2
+
+
+async def test_items_and_results_are_stored_only_in_encoded_form() -> None:
+    class Compressed:
+        def encode(self, data: bytes) -> bytes:
+            return bytes(each ^ 0x55 for each in zlib.compress(data))
+
+        def decode(self, data: bytes) -> bytes:
+            return zlib.decompress(bytes(each ^ 0x55 for each in data))
+
+    service = Service("secrets")
+
+    @service.handler(batch=2, max_wait="5s")
+    async def shout(ctx: Context, words: list[str]) -> list[str]:
+        await ctx.sleep(1)
+        return [word.upper() for word in words]
+
+    async with Engine([service], codec=Compressed()) as engine:
+        handles = [await engine.send(shout, word) for word in ("swordfish", "sesame")]
+        assert await outcomes(handles) == ["SWORDFISH", "SESAME"]
+        storage = engine._driver.node.storage
+        rows = [list(storage.scan(each, group)) for each in t.ALL_TABLES for group in storage.scan_groups(each, b"")]
+        assert "swordfish" not in repr(rows).lower()
+
+
+async def test_a_deployment_that_adds_or_removes_the_option_loses_no_call() -> None:
+    single = Service("app")
+
+    @single.handler(name="double")
+    async def one(ctx: Context, number: int) -> int:
+        return 10 * number
+
+    async with Engine(SERVICES) as engine:
+        gathered = [await engine.send(double, number) for number in (1, 2)]
+        await engine.deploy([single], take_over=True)
+        assert await outcomes(gathered) == [10, 20]
+        delayed = await engine.options(delay="1m").send(one, 3)
+        await engine.deploy(SERVICES, take_over=True)
+        assert await outcome(delayed) == 6
+
+
+async def test_the_runs_of_a_schedule_are_gathered() -> None:
+    service = Service("ticks")
+
+    @service.handler(batch=3, max_wait="1h")
+    async def tick(ctx: Context, items: list[int]) -> None:
+        await ctx.run(note, items)
+
+    service.schedule(tick, every="1m", input=7, overlap="parallel")
+    async with Engine([service]) as engine:
+        await engine.advance("4m")
+        assert done == [[7, 7, 7]]
+
+
+async def test_events_are_gathered_for_each_subscriber_and_key() -> None:
+    service, edited = Service("subscribers"), Event("edited", str)
+
+    @service.handler(on=edited, batch=5, max_wait="5s")
+    async def audit(ctx: Context, texts: list[str]) -> None:
+        await ctx.run(note, texts)
+
+    @service.handler(on=edited, debounce="1s", per="{input}")
+    async def refresh(ctx: Context, text: str) -> None:
+        await ctx.run(note, text)
+
+    async with Engine([service]) as engine:
+        for text in "aba":
+            await engine.publish(edited[text], text)
+        await engine.advance("5s")
+        assert (sorted(done[:2]), done[2:]) == (["a", "b"], [["a", "b", "a"]])
+
+
+# ------------------------------------------------------------ resets
+
+
+async def test_a_paused_run_that_is_reset_keeps_its_key_and_then_frees_it() -> None:
+    async with Engine(SERVICES) as engine:
+        first = await engine.send(index, "a", "first", 600)
+        await engine.advance("6s")
+        await first.pause()
+        second = await engine.send(index, "a", "second")
+        await engine.advance("6s")
+        await engine.reset(first.id, from_step="1")
+        assert await outcomes([first, second]) == ["first", "second"]
+
+
+async def test_a_failed_call_that_is_reset_is_gathered_again() -> None:
+    async with Engine(SERVICES) as engine:
+        ended, item = await engine.send(index, "a", "ended", 600), await engine.send(double, 1)
+        await engine.advance("6s")
+        for handle in (ended, item):
+            await handle.kill()
+            await engine.reset(handle.id, from_step="1", force=True)
+        later = await engine.send(index, "a", "later")
+        assert await outcomes([ended, later, item]) == ["error 409", "later", 2]
+
+
+# ------------------------------------------------------------ refusals
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"debounce": 0}, "above zero"),
+        ({"debounce": "soon"}, "not a duration"),
+        ({"debounce": True}, "debounce"),
+        ({"debounce": "5s", "max_wait": "1s"}, "shorter than debounce"),
+        ({"debounce": "5s", "expires": "5s"}, "expires must be longer"),
+        ({"debounce": "5s", "per": "user"}, "must be a template"),
+        ({"debounce": "5s", "batch_bytes": 5}, "without batch"),
+        ({"max_wait": "5s"}, "no effect"),
+        ({"per": "{input}"}, "no effect"),
+        ({"cancel_running": "{input}"}, "True or False"),
+        ({"batch": 5}, "needs max_wait"),
+        ({"batch": 0, "max_wait": 1}, "from 1 to 1,000"),
+        ({"batch": True, "max_wait": 1}, "from 1 to 1,000"),
+        ({"batch": 1_001, "max_wait": 1}, "from 1 to 1,000"),
+        ({"batch": 5, "max_wait": 1, "cancel_running": True}, "discard the items"),
+        ({"batch": 5, "max_wait": "2h"}, "deadline must be longer"),
+    ],
+)
+def test_options_that_contradict_each_other_are_refused(options: dict[str, Any], problem: str) -> None:
+    async def handler(ctx: Context, items: list[int]) -> None: ...
+
+    with pytest.raises(DefinitionError, match=problem):
+        Service("refused", deadline="1h").handler(**options)(handler)
+
+
+def test_options_that_contradict_the_kind_of_handler_are_refused() -> None:
+    async def scalar(ctx: Context, item: int) -> None: ...
+    async def two(ctx: Context, items: list[int], other: int) -> None: ...
+    async def total(ctx: Context, items: list[int]) -> int: ...
+    async def run(ctx: WorkflowContext) -> None: ...
+
+    for function, problem in ((scalar, "must be a list"), (two, "one list"), (total, "a result for each item")):
+        with pytest.raises(DefinitionError, match=problem):
+            Service("refused").handler(batch=2, max_wait=1)(function)
+    with pytest.raises(DefinitionError, match="once per key"):
+        Workflow("refused").main(debounce="1s")(run)
+    with pytest.raises(DefinitionError, match="single handler"):
+        Service("refused", cancel_running=True)
+
+
+@pytest.mark.parametrize(("per", "problem"), [("{key}", "no key"), ("{input.user}", "no members"), ("{x}", "placeh")])
+async def test_a_key_that_no_call_could_have_is_refused_at_registration(per: str, problem: str) -> None:
+    service = Service("refused")
+
+    @service.handler(debounce="1s", per=per)
+    async def handler(ctx: Context, user: str) -> None: ...
+
+    with pytest.raises(Exception, match=problem):
+        async with Engine([service]):
+            pass

@@ -1705,9 +1705,17 @@ class UpdateRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     HANDLER_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
+    HAS_SUCCEEDED_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """the update's own invocation"""
     handler: _builtins.str
+    has_succeeded: _builtins.bool
+    """A reset sets one of these if the update has ended; they count where the journal has no decision of the run.
+    it is applied again, without validation
+    """
+    has_failed: _builtins.bool
+    """it is rejected"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1716,10 +1724,12 @@ class UpdateRequest(_message.Message):
         id: _builtins.bytes = ...,
         handler: _builtins.str = ...,
         headers: _abc.Iterable[Global___Header] | None = ...,
+        has_succeeded: _builtins.bool = ...,
+        has_failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "headers", b"headers", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

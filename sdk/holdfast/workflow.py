@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
 
 from holdfast._handler.registration import KeyedDecorator, ServiceBase
 from holdfast.context import WorkflowContext, WorkflowSharedContext
@@ -147,4 +147,5 @@ class Workflow(ServiceBase):
         if unknown := options.keys() - UpdateOptions.__annotations__.keys():
             known = ", ".join(sorted(UpdateOptions.__annotations__))
             raise DefinitionError(f"{self.name}: an update has no option {min(unknown)!r}; its options are {known}")
-        return self._decorate(HandlerType.UPDATE, function, name, (input_serde, output_serde), {**options})
+        given = cast("HandlerOptions", options)
+        return self._decorate(HandlerType.UPDATE, function, name, (input_serde, output_serde), given)

@@ -243,20 +243,24 @@ class Updates:
     def _accept(self, signal: pb.Notification, variables: Any) -> tuple[HandlerDefinition, Arguments]:
         """Return an update's handler and arguments. Raises _Rejected.
 
-        A replay takes the decision from the journal, so that a validator can change while runs are under way.
+        A replay takes the decision from the journal, so that a validator can change while runs are under way. A
+        rejection would be the next command, so any other shows that the update was accepted.
         """
         request, recorded = signal.update, self._journal.peek()
         if recorded is not None and recorded[0] == _ANSWER:
             answer = pb.AnswerUpdateCommandMessage.FromString(recorded[1])
             if answer.rejected and answer.update_id == request.id:
                 raise _Rejected(answer.failure)
+        is_accepted = recorded is not None or request.has_succeeded
+        if request.has_failed and not is_accepted:
+            raise _Rejected(pb.Failure(code=409, message="the update had failed before its run was reset"))
         try:
             update, (args, kwargs) = self._decode(signal)
         except TerminalError as error:
-            if recorded is not None:
+            if is_accepted:
                 raise InvalidValue(f"this code can't read an update that the run has accepted: {error}") from None
             raise _Rejected(wire.to_failure(error)) from None
-        if recorded is None and update.validator is not None:
+        if not is_accepted and update.validator is not None:
             self._validate(update, partial(update.validator, variables, *args, **kwargs))
         return update, (args, kwargs)
 

@@ -394,3 +394,58 @@ async def test_mistakes_are_refused_where_they_are_written() -> None:
         with pytest.raises(TypeError, match="or_start has no effect"):
             await engine.send(shop.run["k"].or_start(shop.run))
         assert "is applied to a Cart" in (await failure_of(engine.call(shop.run["k"])))[1]
+
+
+@pytest.mark.parametrize("checkpoints", [False, True])
+async def test_a_reset_applies_again_only_the_updates_that_have_succeeded(checkpoints: bool) -> None:
+    fixed: list[bool] = []
+
+    def pack() -> None:
+        if not fixed:
+            raise TerminalError("no box")
+
+    async def main(ctx: WorkflowContext, is_packed: bool = False) -> list[str]:
+        cart = Cart()
+        if not is_packed:
+            if not fixed:
+                await ctx.handle_updates(cart, timeout="1m")
+            await ctx.sleep("1h")
+            await ctx.run(pack)
+            if checkpoints:
+                await ctx.checkpoint(True)
+        await ctx.handle_updates(cart, until=lambda: cart.is_closed)
+        return cart.items
+
+    shop = Shop(main, items_max=1)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        assert await engine.call(shop.add["k"], "tea") == 1
+        assert (await failure_of(engine.call(shop.add["k"], "rejected")))[0] == 400
+        await engine.advance("2m")
+        unanswered = await engine.send(shop.buy["k"], "unanswered")
+        assert (await failure_of(unanswered.result(timeout=None)))[0] == 409
+        fixed.append(True)
+        await engine.deploy([Shop(main, items_max=0).workflow], take_over=True)
+        with pytest.raises(IngressError, match="it is an update"):
+            await engine.reset(unanswered.id)
+        await engine.reset(started.id, from_step="1", force=True)
+        await engine.call(shop.close["k"], timeout=None)
+        assert await started.result() == ["tea"]
+
+
+async def test_updates_keep_waiting_while_a_paused_run_is_reset_and_fail_when_it_is_killed() -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        await engine.call(shop.add["k"], "tea")
+        await engine.pause(started.id)
+        await engine.settle()
+        waiting, killed = await engine.send(shop.add["k"], "pot"), await engine.send(shop.buy["k"], "cup")
+        assert (await engine.status(waiting.id)).status == "pending"
+        await engine.reset(started.id)
+        assert await waiting.result() == 2
+        left = await engine.send(shop.add["k"], "lid")
+        await engine.kill(killed.id)
+        await engine.kill(started.id)
+        assert await failure_of(killed.result()) == (409, "killed")
+        assert "without answering this update (killed)" in (await failure_of(left.result()))[1]

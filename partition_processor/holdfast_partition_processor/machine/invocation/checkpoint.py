@@ -50,7 +50,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
     if update.row.holds:
         hold_release.end_all(context, update, keeps_borrowed=True)
-    signals = workflow_updates.carry(context, update, _unconsumed_signals(context, update, message))
+    signals = _unconsumed_signals(context, update, message) + workflow_updates.carry(context, update)
     carried = recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)
     input_frame = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     assert input_frame is not None, "a running invocation has its input"
@@ -109,7 +109,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
 def _unconsumed_signals(
     context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint
 ) -> list[pb.Notification]:
-    """Return the named signals and cancellations that the handler has not consumed, and all updates.
+    """Return the named signals and cancellations that the handler has not consumed.
 
     Awakeables are dropped, since the code that waited for them has ended.
     """
@@ -126,9 +126,7 @@ def _unconsumed_signals(
                 cancels -= 1
             else:
                 found.append(signal)
-        elif signal.HasField("update"):
-            found.append(signal)
-        elif signal.HasField("signal_name"):
+        elif signal.HasField("signal_name") and not signal.HasField("update"):
             name = signal.signal_name
             if seen[name] >= message.signals.get(name, 0) or (name, seen[name]) in unread:
                 found.append(signal)

@@ -25,7 +25,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER_BYTES, MessageType
+from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 from holdfast_proto.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
 
@@ -128,14 +128,19 @@ def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdat
     lifecycle.finish(context, update, value, failure)
 
 
-def carry(context: ApplyContext, run: InvocationUpdate, signals: list[pb.Notification]) -> list[pb.Notification]:
-    """Return the ``signals`` that a checkpoint delivers again: of the updates among them, those that still wait.
-
-    An id is used again when an idempotency key has expired, so only the latest signal with it counts.
-    """
+def carry(context: ApplyContext, run: InvocationUpdate) -> list[pb.Notification]:
+    """Return the updates that a checkpoint delivers again: those that wait, and those that a reset repeats."""
+    if not (run.row.updates or run.row.resets):
+        return []
     waiting = tuple(each for each in run.row.updates if lifecycle.waiting_update(context, each) is not None)
-    if waiting != run.row.updates:
-        run.row = replace(run.row, updates=waiting)
-    latest = {signal.update.id: index for index, signal in enumerate(signals) if signal.HasField("update")}
-    kept = {latest.get(each) for each in waiting}
-    return [signal for index, signal in enumerate(signals) if index in kept or not signal.HasField("update")]
+    run.row = replace(run.row, updates=waiting)
+    unanswered: dict[bytes, pb.Notification] = {}
+    for _, frame in context.storage.scan(t.JOURNAL, run.sub):
+        code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
+        if code == MessageType.ANSWER_UPDATE:
+            unanswered.pop(pb.AnswerUpdateCommandMessage.FromString(body).update_id, None)
+        elif code == MessageType.SIGNAL and (signal := pb.Notification.FromString(body)).HasField("update"):
+            unanswered.pop(signal.update.id, None)  # An id is used again when its idempotency key has expired.
+            unanswered[signal.update.id] = signal
+    wanted = set(waiting)
+    return [signal for key, signal in unanswered.items() if key in wanted or signal.update.has_succeeded]

@@ -347,6 +347,11 @@ def signal_workflow(
     context.send(NotifySignal(run, signal.SerializeToString(), sink=sink, start=start))
 
 
+def take_signal_as_sent(context: ApplyContext, new: InvocationUpdate, message: pb.SignalWorkflowCommandMessage) -> None:
+    """Complete a copied SignalWorkflow whose result came too late for the earlier run. It must not be sent twice."""
+    _complete(context, new, M.SIGNAL_WORKFLOW, message)
+
+
 def _complete_awakeable(
     context: ApplyContext, update: InvocationUpdate, message: pb.CompleteAwakeableCommandMessage
 ) -> None:

@@ -60,6 +60,7 @@ def keep(context: ApplyContext, row: Invocation) -> bytes:
         stream=None,
         sleeps=0,
         holds=(),
+        updates=(),
         has_step_records=False,
     )
     storage.put_invocation(sub, copy)

@@ -23,7 +23,7 @@ def append_entries(context: ApplyContext, new: InvocationUpdate, frames: Iterabl
         if is_notification(code):
             notification = pb.Notification.FromString(body)
             new.notify(context, key_of(notification), code, body)
-            if notification.HasField("signal_name"):
+            if notification.HasField("signal_name") and not notification.HasField("update"):
                 new.count_signal(context)
             open_commands.pop(notification.completion_id, None)
             continue

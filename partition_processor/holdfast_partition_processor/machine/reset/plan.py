@@ -25,6 +25,7 @@ from holdfast_partition_processor.machine.reset.recorded_run import Entry, Recor
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
@@ -119,6 +120,8 @@ def read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
 def _check_row(row: Invocation) -> None:
     if row.earlier_run_of:
         raise ResetRefused(Outcome.SUPERSEDED, encode_invocation_id(row.earlier_run_of))
+    if row.target.type is HandlerType.WORKFLOW_UPDATE:
+        raise ResetRefused(Outcome.CONFLICT, "it is an update, which has no steps of its own; send it again")
     if row.status not in (Status.COMPLETED, Status.PAUSED):
         raise ResetRefused(Outcome.UNDER_WAY if row.has_started else Outcome.NOT_STARTED)
     if row.journal_purged:

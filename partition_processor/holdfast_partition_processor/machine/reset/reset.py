@@ -30,7 +30,7 @@ from holdfast_partition_processor.machine.journal import commands, list_reads, s
 from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.machine.objects import locks, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
-from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.reset import earlier_runs, kept_updates
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.machine.reset.plan import ResetPlan, ResetRefused, plan_reset
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry
@@ -122,7 +122,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     add_to_index(context, new.row)
     storage.put(t.JOURNAL, new.sub, _INDEX_0, t.Frame(input_frame.raw, context.now_ms))
     new.journal_bytes = len(input_frame.raw)
-    open_commands = append_entries(context, new, (each.frame for each in _kept_entries(plan)))
+    open_commands = append_entries(context, new, kept_updates.frames_of(plan.run, _kept_entries(plan)))
     for sub, value in carried:
         storage.put(t.COMPLETED_COMMANDS, new.sub, sub, value)
     for sub, index in large_reads:
@@ -209,6 +209,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         input_digest=row.input_digest,
         membership=None if row.status is Status.COMPLETED else row.membership,
         resets=(*row.resets, record),
+        updates=row.updates,
     )
     return references.after_reset(row, new)
 
@@ -279,6 +280,8 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
                 context.send(c.Attach(decode_invocation_id(callee), sink, wait=True))
             else:
                 context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink))
+        elif command.code == M.SIGNAL_WORKFLOW:
+            commands.take_signal_as_sent(context, new, command.message)
         elif command.code in _AWAITED_AGAIN:
             effect = commands.COMMAND_EFFECTS[command.code]
             assert effect is not None

@@ -31,7 +31,7 @@ from holdfast_partition_processor.machine.invocation.attributes import add_to_in
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
-from holdfast_partition_processor.machine.journal.commands import attach, call, sleep
+from holdfast_partition_processor.machine.journal.commands import attach, call, sleep, take_signal_as_sent
 from holdfast_partition_processor.machine.journal.notification import completion_key, signal_key
 from holdfast_partition_processor.machine.limits import holds
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
@@ -224,5 +224,7 @@ def _await_result(
                 context.send(c.Attach(called, sink, wait=True, adopts=True))
             else:
                 call(context, new, called, command, resolved, is_repeated=context.format >= STABLE_REFERENCES_FORMAT)
+        case pb.SignalWorkflowCommandMessage():
+            take_signal_as_sent(context, new, command)
         case pb.AttachInvocationCommandMessage():
             attach(context, new, command)

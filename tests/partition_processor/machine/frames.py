@@ -18,7 +18,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 
 Names = Callable[[str], str]
@@ -30,6 +30,7 @@ HANDLERS: Mapping[tuple[str, str], HandlerType] = {
     ("counter", "value"): HandlerType.SHARED,
     ("publish", "run"): HandlerType.WORKFLOW_RUN,
     ("publish", "approve"): HandlerType.WORKFLOW_SHARED,
+    ("publish", "edit"): HandlerType.WORKFLOW_UPDATE,
 }
 
 
@@ -301,5 +302,9 @@ def show_frame(raw: bytes) -> str:
     code, _, _ = HEADER.unpack_from(raw)
     kind = pb.Notification if is_notification(code) else COMMAND_MESSAGES[code]
     message = kind.FromString(raw[HEADER_BYTES:])
+    if code == M.ANSWER_UPDATE:
+        message.update_id = encode_invocation_id(message.update_id).encode()
+    elif code == M.SIGNAL and message.HasField("update"):
+        message.update.id = encode_invocation_id(message.update.id).encode()
     text = text_format.MessageToString(message, as_one_line=True)
     return f"{M(code).name} {text}".rstrip()

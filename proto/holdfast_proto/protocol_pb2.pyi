@@ -1042,6 +1042,7 @@ class CallCommandMessage(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    ACQUISITIONS_FIELD_NUMBER: _builtins.int
     MAY_BE_REFUSED_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
@@ -1065,6 +1066,10 @@ class CallCommandMessage(_message.Message):
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Holdfast's addition: the limits under whose held permits the call is made"""
 
+    @_builtins.property
+    def acquisitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """for each of them, the completion id of its AcquirePermit"""
+
     def __init__(
         self,
         *,
@@ -1081,11 +1086,12 @@ class CallCommandMessage(_message.Message):
         name: _builtins.str = ...,
         task: _builtins.int = ...,
         held: _abc.Iterable[_builtins.str] | None = ...,
+        acquisitions: _abc.Iterable[_builtins.int] | None = ...,
         may_be_refused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "acquisitions", b"acquisitions", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -13,6 +13,8 @@ partition that survived better than the worst one. So the two ends of a message 
 
 The catalog in partition 0 may be behind too. Invocations that are pinned to a deployment which it lacks are paused, so
 that the operator can move them to another one before the cluster is resumed.
+
+`limits.hold_repair` does the same for held permits.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
 from holdfast_partition_processor.machine.gathering import repair as gathering_repair
+from holdfast_partition_processor.machine.limits.hold_repair import DisplacedHolder, repair_holds
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -62,6 +65,8 @@ class Repairs(msgspec.Struct, frozen=True):
     """For each service that the catalog lacks, the number of its unfinished invocations."""
     schedules: list[str]
     """The schedules that registered code declares, and that had to be created again."""
+    displaced: list[DisplacedHolder] = []
+    """The invocations that were paused because another has their permit."""
 
 
 def without_outbox_deletions(batch: c.Batch) -> c.Batch:
@@ -85,6 +90,9 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     ]
     unknown_deployments, unknown_services, schedules = Counter[str](), Counter[str](), list[str]()
     of_gatherings = list(gathering_repair.repairs(partitions, list(_undelivered(partitions))))
+    holds = repair_holds(partitions, index, now_ms)
+    displaced = {each.id: each for each in holds.displaced}
+    paused: list[DisplacedHolder] = []
     for number, storage in enumerate(partitions):
         commands: list[c.Command] = []
         commands += [each for each in of_gatherings if partition_of_id(each.id, len(partitions)) == number]
@@ -96,7 +104,14 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
             # An invocation whose journal has only the input starts on the latest deployment by itself.
             if row.deployment and row.deployment not in deployments and row.commands > 1:
                 unknown_deployments[row.deployment] += 1
-                commands.append(_pause(row))
+                lost_deployment = f"deployment {row.deployment} was lost when the cluster was recovered"
+                commands.append(_pause(row, c.Failure(404, lost_deployment)))
+            elif (holder := displaced.get(row.id)) is not None:
+                lost_permit = f"its permit of the limit {holder.limit} went to another when the cluster was recovered"
+                commands.append(_pause(row, c.Failure(409, lost_permit)))
+            if row.id in displaced:
+                paused.append(displaced[row.id])
+        commands += [each for each in holds.messages if partition_of_id(each.id, len(partitions)) == number]
         for put in declared:
             if partition_of_id(put.id, len(partitions)) == number and storage.get(t.SCHEDULES, b"", put.id) is None:
                 schedules.append(put.spec.name)
@@ -104,7 +119,9 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
         StateMachine(storage, number, len(partitions)).apply(index, c.Batch(c.FORMAT_VERSION, now_ms, tuple(commands)))
         start_new_history(storage, len(partitions), now_ms)
         mark_paused(storage, now_ms)
-    return Repairs(lost, forgotten, uncounted, dict(unknown_deployments), dict(unknown_services), sorted(schedules))
+    return Repairs(
+        lost, forgotten, uncounted, dict(unknown_deployments), dict(unknown_services), sorted(schedules), paused
+    )
 
 
 def _received(target: t.TableReader, source: int) -> int:
@@ -136,9 +153,8 @@ def _raise_outbox_counters(partitions: Sequence[t.Storage]) -> Iterator[Forgotte
             yield ForgottenMessages(source, received - sent)
 
 
-def _pause(row: Invocation) -> c.Command:
+def _pause(row: Invocation, failure: c.Failure) -> c.Command:
     """Return the command that pauses an invocation at once. `PauseInvocation` would wait for a running attempt."""
     if row.status is not Status.INVOKED:
         return c.PauseInvocation(row.id)
-    failure = c.Failure(404, f"deployment {row.deployment} was lost when the cluster was recovered")
     return c.AttemptFailed(row.id, row.attempt, failure, c.Pause(), incarnation=row.incarnation, reached=False)

@@ -54,7 +54,11 @@ from holdfast_partition_processor.machine.jobs import (
     apply_run_job_item,
 )
 from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
-from holdfast_partition_processor.machine.limits.hold_release import apply_release_permits, apply_return_hold
+from holdfast_partition_processor.machine.limits.hold_release import (
+    apply_keep_hold,
+    apply_release_permits,
+    apply_return_hold,
+)
 from holdfast_partition_processor.machine.limits.holds import apply_hold_answered, apply_lend_hold
 from holdfast_partition_processor.machine.limits.permits import (
     apply_change_limit,
@@ -183,6 +187,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.ReleaseHold: apply_release_hold,
     c.LendHold: apply_lend_hold,
     c.ReturnHold: apply_return_hold,
+    c.KeepHold: apply_keep_hold,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
     c.PublishEvent: topics.apply_publish,

@@ -42,7 +42,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lender: bytes = b""  # The caller from which it is borrowed.
     awaited: tuple[int, ...] = ()  # Set by its release: the steps without a result, for which it is still held.
     steps: tuple[int, ...] = ()  # Set by its release, as in `ReleasePermitCommandMessage`.
-    callees: tuple[bytes, ...] = ()  # Set by its release: the calls that had no result.
+    callees: tuple[bytes, ...] = ()  # The invocations that may outlast it, and so must borrow its permit.
 
     @property
     def is_waiting(self) -> bool:

@@ -137,6 +137,7 @@ class Calls(msgspec.Struct, eq=False):
         if HOLD_BLOCKS.get():
             for block in open_blocks():
                 message.held.append(block.limit)
+                message.acquisitions.append(block.number)
                 block.calls.append((id_number, number))
         journal.command(_CALL, message, depth=3, value=value)
         invocation_id = self._runner.future(wire.decode_invocation_id)

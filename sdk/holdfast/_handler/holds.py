@@ -183,13 +183,13 @@ def _decode_index(notification: pb.Notification) -> int:
     return notification.permit_index
 
 
-def _checked_items(one_of: object) -> tuple[Any, ...] | None:
+def _checked_items(one_of: Any) -> tuple[Any, ...] | None:
     if one_of is None:
         return None
-    if not isinstance(one_of, Sequence) or isinstance(one_of, str | bytes):
-        kind = type(cast("object", one_of)).__name__
-        raise UsageError(f"one_of must be a list or a tuple, whose order is fixed, not {kind}, in {caller()}")
-    items = tuple(cast("Sequence[Any]", one_of))
+    kind: type = one_of.__class__
+    if not issubclass(kind, Sequence) or issubclass(kind, str | bytes):
+        raise UsageError(f"one_of must be a list or a tuple, whose order is fixed, not {kind.__name__}, in {caller()}")
+    items: tuple[Any, ...] = tuple(one_of)
     if not items:
         raise UsageError(f"one_of is empty, so no permit could ever be granted, in {caller()}")
     return items

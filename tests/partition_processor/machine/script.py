@@ -565,6 +565,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "verdict": lambda world, words: c.GatheringVerdict(
         world.id_of(words[0]), int(words[1]), Verdict[words[2]], world.id_of(words[0])
     ),
+    "keep-hold": lambda world, words: c.KeepHold(*map(world.id_of, words)),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),

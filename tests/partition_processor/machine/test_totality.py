@@ -218,6 +218,7 @@ message_commands = st.one_of(
     ),
     st.builds(c.WithdrawWait, topic_ids, receivers, sinks),
     st.builds(c.CancelByEvent, ids, small, small, failures),
+    st.builds(c.KeepHold, ids, ids, ids, numbers),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),

@@ -80,6 +80,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.ReleaseHold: "release-hold ",
         c.LendHold: "lend-hold ",
         c.ReturnHold: "return-hold ",
+        c.KeepHold: "keep-hold ",
         c.SettleLimit: "settle-limit ",
         c.ReleasePermits: "release-permits ",
         c.SetPartitionPaused: "pause-partition",

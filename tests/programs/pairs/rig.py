@@ -55,7 +55,15 @@ from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_i
 from tests.programs.pairs.scenario import START_MS, Scenario
 from tests.programs.pairs.virtual_loop import LockstepThreads, VirtualLoop
 
-PERMIT_TABLES = ("limits", "limit_queue", "limit_places", "limit_turns", "retained_permits")
+PERMIT_TABLES = (
+    "limits",
+    "limit_queue",
+    "limit_places",
+    "limit_turns",
+    "retained_permits",
+    "limit_holders",
+    "left_holds",
+)
 
 
 class Listed(NamedTuple):
@@ -237,6 +245,11 @@ class Rig:
                     (row.created_ms - START_MS) / 1000,
                     (row.completed_ms - START_MS) / 1000 if row.status is Status.COMPLETED else math.inf,
                 )
+
+    def holding(self) -> list[str]:
+        """The ids of the invocations that hold or await a permit with ``ctx.hold``, or were called by a holder."""
+        rows = (row for each in self._node.processors.values() for _, row in each.storage.scan(t.INVOCATIONS, b""))
+        return [encode_invocation_id(row.id) for row in rows if row.is_under_holds and not row.completed_ms]
 
     def limit_rows(self) -> list[str]:
         """The rows that record permits and queues."""

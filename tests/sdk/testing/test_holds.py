@@ -13,6 +13,7 @@ import pytest
 from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, saga
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.admin.invocations.explanation import explain
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.limits import holders, holds
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -300,6 +301,28 @@ async def test_the_permit_waits_for_a_thread_of_its_last_holder(engine: Engine, 
 
 
 @pool.handler
+async def leaves_work(ctx: Context, depth: int) -> None:
+    if depth:
+        await ctx.call(leaves_work, depth - 1)
+    else:
+        ctx.options(cancel_abandoned=False).call(slow_undo)
+
+
+@pool.handler
+async def delegates(ctx: Context, depth: int) -> None:
+    async with ctx.hold(LOCK):
+        await ctx.call(leaves_work, depth)
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+async def test_the_permit_waits_for_what_a_callee_has_left_running(engine: Engine, depth: int) -> None:
+    await engine.call(delegates, depth)
+    await engine.call(lock, "next")
+    assert entered == ["callee", "next"]
+    await assert_all_free(engine)
+
+
+@pool.handler
 async def slow_undo(ctx: Context) -> None:
     try:
         await ctx.sleep("1h")
@@ -458,3 +481,23 @@ async def test_mistakes_are_refused_with_their_cause() -> None:
             with pytest.raises((HandlerFailed, TerminalError), match=mistake):
                 await engine.call(mistaken, mistake)
     assert entered == []
+
+
+async def test_a_restart_cannot_begin_inside_a_block(engine: Engine) -> None:
+    done = await start(engine, lock, "first")
+    raw_id = decode_invocation_id(done.id)
+    for keep_through, runs in [(2, False), (4, False), (5, True), (0, True)]:
+        new_id = raw_id[:8] + bytes([keep_through]) * 16
+        submit(engine, c.RestartInvocation(raw_id, new_id, keep_through))
+        await engine.settle()
+        assert (engine._driver.node.storage.get_invocation(t.sortable_id(new_id)) is not None) == runs
+
+
+async def test_holding_waits_for_the_upgrade_of_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] if needed > 3 else [])
+    async with Engine([pool]) as engine:
+        sent = await start(engine, lock, "early")
+        assert "old runs an earlier release" in detail_of(engine, sent.id).invocation.last_failure
+        monkeypatch.undo()
+        await sent.result()
+    assert entered == ["early"]

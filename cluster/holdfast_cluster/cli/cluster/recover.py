@@ -18,6 +18,7 @@ from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+from holdfast_proto.identifiers import encode_invocation_id
 
 if TYPE_CHECKING:
     from holdfast_cluster.config.config import Config
@@ -199,6 +200,11 @@ def _describe(repairs: Repairs) -> Iterator[str]:
         yield f"Service {service} is not registered, but has unfinished invocations ({unfinished:,}); register its app."
     for name in repairs.schedules:
         yield f"Schedule {name} was lost, and is created again from its code."
+    for holder in repairs.displaced:
+        yield (
+            f"Invocation {encode_invocation_id(holder.id)} is paused: it has gone back to holding a permit of "
+            f"the limit {holder.limit}, which another has by now. Cancel it, or resume it when the other is done."
+        )
 
 
 def _print_next_steps(config: Config, divided: str) -> None:

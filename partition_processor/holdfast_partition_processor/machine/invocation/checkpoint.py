@@ -48,7 +48,7 @@ _SENT = b"sent "
 
 def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: ep.Checkpoint) -> None:
     """Replace the journal by the checkpoint's input and the unconsumed signals, and start a new attempt."""
-    if update.row.holds:
+    if update.row.is_under_holds:
         hold_release.end_all(context, update, keeps_borrowed=True)
     signals = _unconsumed_signals(context, update, message) + workflow_updates.carry(context, update)
     carried = recent_signal_ids(context, update) + left_calls.rows_to_carry(context, update)

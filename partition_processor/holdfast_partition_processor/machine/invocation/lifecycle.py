@@ -399,11 +399,12 @@ def finish(
 
     ``by_end`` is true if the result comes from the handler's own End frame.
     """
-    if not by_end and update.row.is_under_holds:
-        hold_release.await_detached_steps(context, update)
-    if update.row.holds:
-        hold_release.end_all(context, update)
     row = update.row
+    if row.holds or (row.flow is not None and row.flow.held):  # `is_under_holds`
+        if not by_end:
+            hold_release.await_detached_steps(context, update)
+        hold_release.end_all(context, update)
+        row = update.row
     if row.signals and not row.has_started:
         update.row = row = replace(row, unread_signals=row.signals)
     if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.

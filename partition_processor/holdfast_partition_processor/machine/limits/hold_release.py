@@ -7,6 +7,7 @@
     the invocation ends ─────────────────▶ its callees have returned the permit
 
 `retained_permits` knows the threads. A callee borrows the permit as a hold of its own, which ends when the callee does.
+A callee may also end first, and leave a thread or a call of its own behind. It reports that ahead of its result.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.queries import callee_of
-from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -27,6 +28,10 @@ from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+
+CALLERS_MAX = 1_000
+"""How far `KeepHold` travels up a chain of calls. Ids are used again, so the chain could be a circle."""
 
 
 def replace_hold(update: InvocationUpdate, old: Hold, new: Hold | None) -> None:
@@ -70,14 +75,19 @@ def steps_ended(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def end_all(context: ApplyContext, update: InvocationUpdate, *, keeps_borrowed: bool = False) -> None:
     """End the holds of an invocation that is about to complete or to take a checkpoint, and still has its journal."""
-    calls = list(_pending_calls(context, update))
+    calls = [(callee, numbers) for callee, numbers, has_result in _calls(context, update) if not has_result]
+    users = [callee for callee, _ in calls]
+    if any(True for _ in retained_permits.running_steps(context.storage, update.id)):
+        users.append(update.id)
+    for user in users:
+        _tell_caller(context, update, user)
     for hold in update.row.holds:
         if hold.lender and keeps_borrowed:
             continue
         if hold.is_waiting:
             withdraw(context, update, hold)
             continue
-        callees = tuple([callee for callee, held in calls if hold.lender or hold.name in held])
+        callees = (*hold.callees, *(callee for callee, numbers in calls if hold.lender or hold.number in numbers))
         replace_hold(update, hold, None)
         _leave(context, update.id, LeftHold(replace(hold, callees=callees), has_ended=True))
 
@@ -92,15 +102,44 @@ def await_detached_steps(context: ApplyContext, update: InvocationUpdate) -> Non
         context.set_timer(context.now_ms + DETACHED_STEP_MS, t.timer(TimerKind.HOLD, update.id))
 
 
-def _pending_calls(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[bytes, list[str]]]:
-    """Yield the callee of each call without a result, with the limits under whose permits it was made."""
+def _calls(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[bytes, list[int], bool]]:
+    """Yield each call's callee, the numbers of the holds under which it was made, and whether it has a result."""
     for _, frame in context.storage.scan(t.JOURNAL, update.sub):
         if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:
             call = pb.CallCommandMessage.FromString(frame.raw[HEADER_BYTES:])
-            if not update.is_completed(context, call.result_completion_id):
-                callee = callee_of(context.storage, update.id, call.invocation_id_notification_idx)
-                if callee is not None:
-                    yield callee, list(call.held)
+            callee = callee_of(context.storage, update.id, call.invocation_id_notification_idx)
+            if callee is not None:
+                yield callee, list(call.acquisitions), update.is_completed(context, call.result_completion_id)
+
+
+def _tell_caller(context: ApplyContext, update: InvocationUpdate, user: bytes, depth: int = 0) -> None:
+    row = update.row
+    if row.flow is not None and row.flow.held and len(row.by_id) == INVOCATION_ID_BYTES:
+        context.send(c.KeepHold(row.by_id, row.id, user, depth))
+
+
+def apply_keep_hold(context: ApplyContext, command: c.KeepHold) -> None:
+    """Make the holds that cover a call wait for one more invocation. Those of the callers above cover it too."""
+    user = command.user
+    if not len(command.id) == len(user) == INVOCATION_ID_BYTES:
+        return
+    for key, left in list(context.storage.scan(t.LEFT_HOLDS, command.id)):
+        hold = left.hold
+        if command.callee in hold.callees and user not in hold.callees:
+            context.send(c.LendHold(user, command.id, hold.ticket, hold.name))
+            wider = replace(hold, callees=(*hold.callees, user))
+            context.storage.put(t.LEFT_HOLDS, command.id, key, replace(left, hold=wider))
+    update = load(context, command.id)
+    if update is None:
+        return
+    if 0 <= command.depth < CALLERS_MAX:
+        _tell_caller(context, update, user, command.depth + 1)
+    numbers = [numbers for callee, numbers, _ in _calls(context, update) if callee == command.callee]
+    covering = [hold for hold in update.row.holds if hold.lender or any(hold.number in each for each in numbers)]
+    for hold in covering:
+        replace_hold(update, hold, replace(hold, callees=tuple(dict.fromkeys((*hold.callees, user)))))
+    if covering:
+        update.save(context, update.row.status)
 
 
 def _leave(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
@@ -112,7 +151,8 @@ def _leave(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
 
 def return_at_once(context: ApplyContext, invocation_id: bytes, borrowed: Hold) -> None:
     """Return the permit that a completed invocation has borrowed, as soon as no thread of it runs."""
-    _pass_on_if_unused(context, invocation_id, LeftHold(borrowed, has_ended=True))
+    if context.storage.get(t.LEFT_HOLDS, invocation_id, _key(borrowed)) is None:  # Otherwise the loan is repeated.
+        _pass_on_if_unused(context, invocation_id, LeftHold(borrowed, has_ended=True))
 
 
 def apply_return_hold(context: ApplyContext, command: c.ReturnHold) -> None:
@@ -131,8 +171,7 @@ def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> N
 
 
 def _pass_on_if_unused(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
-    hold = left.hold
-    key = hold.ticket.to_bytes(8, "big") + hold.lender
+    hold, key = left.hold, _key(left.hold)
     if hold.callees or has_threads(context.storage, invocation_id, left):
         context.storage.put(t.LEFT_HOLDS, invocation_id, key, left)
         return
@@ -142,6 +181,10 @@ def _pass_on_if_unused(context: ApplyContext, invocation_id: bytes, left: LeftHo
     else:
         assert hold.index is not None, "a hold that waits is withdrawn instead"
         context.send(c.ReleaseHold(limit_id(hold.name), hold.index, invocation_id, hold.ticket))
+
+
+def _key(hold: Hold) -> bytes:
+    return hold.ticket.to_bytes(8, "big") + hold.lender
 
 
 def has_threads(storage: t.TableReader, invocation_id: bytes, left: LeftHold) -> bool:

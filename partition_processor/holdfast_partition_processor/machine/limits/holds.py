@@ -16,9 +16,12 @@ refused whatever would queue for the same limit, because its caller may have the
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
+import msgspec
 from msgspec.structs import replace
 
+from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.queries import callee_of
@@ -28,7 +31,7 @@ from holdfast_partition_processor.machine.limits import hold_release, retained_p
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitWaited
-from holdfast_partition_processor.model.flow import Flow, Use
+from holdfast_partition_processor.model.flow import NO_LIMIT, Flow, Use
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.hold import FIRST_TICKET, HOLDS_MAX, INDEXES_MAX, Hold, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id
@@ -41,7 +44,8 @@ from holdfast_proto.quantity import format_duration
 
 DEADLOCK = 508
 WITHDRAWN = c.Failure(409, "the handler has stopped waiting for the permit")
-_TICKETS = b"hold tickets"
+TICKETS = b"hold tickets"
+"""The counter in META from which a partition takes its tickets."""
 _COMPLETION = MessageType.ACQUIRE_PERMIT_COMPLETION
 
 
@@ -66,14 +70,24 @@ def acquire(
     request = HoldRequest(end=message.indexes or INDEXES_MAX, waits=waits)
     hold = Hold(use.name, next_ticket(context), context.now_ms, number, request=request, expires_ms=expires_ms)
     update.row = replace(update.row, holds=(*update.row.holds, hold))
-    context.send(request_for(context, update, hold, use))
+    context.send(_request(context, update, hold, use))
 
 
 def next_ticket(context: ApplyContext) -> int:
-    return FIRST_TICKET + context.next_number(_TICKETS)
+    return FIRST_TICKET + context.next_number(TICKETS)
 
 
-def request_for(context: ApplyContext, update: InvocationUpdate, hold: Hold, use: Use) -> c.TakeLimit:
+def repeated_request(context: ApplyContext, update: InvocationUpdate, hold: Hold) -> c.TakeLimit:
+    """Return the request of a hold whose command is in the journal. Its numbers replace no newer ones."""
+    declared = NO_LIMIT
+    for _, message in _acquisitions(context.storage, update.sub):
+        if message.result_completion_id == hold.number:
+            with suppress(msgspec.DecodeError, BadFlow):  # A log may hold any text.
+                declared = msgspec.json.decode(message.limit, type=DeclaredLimit).limit()
+    return _request(context, update, hold, Use(hold.name, declared))
+
+
+def _request(context: ApplyContext, update: InvocationUpdate, hold: Hold, use: Use) -> c.TakeLimit:
     """Return the request of a waiting hold, which queues as a step of its invocation would."""
     position = step_permits.queue_position(context, update.row.flow or Flow())
     return c.TakeLimit(limit_id(use.name), update.id, use, *position, step=hold.ticket, hold=hold.request)
@@ -128,7 +142,7 @@ def apply_hold_answered(context: ApplyContext, command: c.HoldAnswered) -> None:
 
 
 def _has_index(context: ApplyContext, command: c.HoldAnswered, holds: Iterable[Hold]) -> bool:
-    """Return whether the permit is in use already, so that the answer is a repetition; a recovery sends those."""
+    """Return whether the permit is in use already, so that the answer is a repetition, as after a recovery."""
     left = (each.hold for _, each in context.storage.scan(t.LEFT_HOLDS, command.id))
     return any((each.ticket, each.index) == (command.ticket, command.answer) for each in (*holds, *left))
 
@@ -144,7 +158,7 @@ def release(context: ApplyContext, update: InvocationUpdate, message: pb.Release
         return
     awaited = tuple([step for step in message.awaited if not update.is_completed(context, step)])
     found = (callee_of(context.storage, update.id, number) for number in message.calls)
-    callees = tuple([callee for callee in found if callee is not None])
+    callees = (*hold.callees, *(callee for callee in found if callee is not None))
     released = replace(hold, awaited=awaited, steps=tuple(message.steps), callees=callees)
     hold_release.release(context, update, hold, released)
 
@@ -180,15 +194,22 @@ def first_unreleased(storage: t.TableReader, sub: bytes, keep_through: int) -> t
     """Return the entry and the limit of the first block that is still open after ``keep_through``, or None.
 
     A new run with these entries would go on inside the block, without its permit."""
-    unreleased: dict[int, tuple[int, str]] = {}
+    return next(((index, message.name) for index, message in _acquisitions(storage, sub, keep_through)), None)
+
+
+def _acquisitions(
+    storage: t.TableReader, sub: bytes, keep_through: int | None = None
+) -> Iterable[tuple[int, pb.AcquirePermitCommandMessage]]:
+    """Return the AcquirePermit commands of a journal that have no ReleasePermit, each with its entry's index."""
+    unreleased: dict[int, tuple[int, pb.AcquirePermitCommandMessage]] = {}
     for index, frame in storage.scan(t.JOURNAL, sub, t.number_key(1), keep_through):
         code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
         if code == MessageType.ACQUIRE_PERMIT:
             message = pb.AcquirePermitCommandMessage.FromString(body)
-            unreleased[message.result_completion_id] = int.from_bytes(index, "big"), message.name
+            unreleased[message.result_completion_id] = int.from_bytes(index, "big"), message
         elif code == MessageType.RELEASE_PERMIT:
             unreleased.pop(pb.ReleasePermitCommandMessage.FromString(body).acquisition, None)
-    return next(iter(unreleased.values()), None)
+    return unreleased.values()
 
 
 def _hold_of(update: InvocationUpdate, number: int) -> Hold | None:

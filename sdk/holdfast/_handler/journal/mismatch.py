@@ -53,7 +53,7 @@ PATCHED = "patched "
 """The name prefix of the sleeps that serve as patch markers, see `Journal.patched`."""
 _IGNORED_FIELDS = {
     M.SLEEP: ("wake_up_time",),
-    M.CALL: ("held", "may_be_refused"),
+    M.CALL: ("held", "acquisitions", "may_be_refused"),
     M.ONE_WAY_CALL: ("invoke_time",),
     M.SET_ATTRIBUTES: ("attributes",),
     M.PUBLISH_EVENT: ("retention_ms",),

@@ -258,11 +258,12 @@ class Saga:
         drawn = self._context.position_of_draw(action, tuple(args), start.keywords)
         if drawn is not None and not self._block.task:
             mark.drawn_after = drawn
-        journal.undo_field = IssuedAt(undo=mark).SerializeToString()
+        before = journal.annotation
+        journal.annotation += IssuedAt(undo=mark).SerializeToString()
         try:
             return start()
         finally:
-            journal.undo_field = b""
+            journal.annotation = before
 
     # ---------------------------------------------------------------- in an ``async def`` handler
 

@@ -159,6 +159,17 @@ def test_a_handler_is_called_from_a_form_and_restarted_from_a_step(shop: RealNod
     assert appended[step + 1] > appended[0], "the step itself has run again"
 
 
+def test_a_failed_invocation_is_reset_after_a_preview_and_links_to_its_earlier_run(shop: RealNode, page: Any) -> None:
+    failed = shop.cli("call", "desk/echo", "--json", "--", "-7").json["invocation_id"]
+    open_page(page, shop, f"invocations/{failed}")
+    page.get_by_role("button", name="Reset…").click()
+    wait_for_text(page, "no step runs again")
+    page.locator("dialog").get_by_role("button", name="Reset", exact=True).click()
+    page.get_by_role("link", name="the run before").click()
+    wait_for_text(page, "Earlier run of")
+    assert not page.get_by_role("button", name="Reset…").count()
+
+
 def test_state_is_edited_after_a_preview_of_the_difference(shop: RealNode, page: Any) -> None:
     send(shop, "stock/spoon/reserve", 1)
     eventually(lambda: shop.done("state", "get", "stock", "spoon"), "it has state")

@@ -313,7 +313,8 @@ def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
     if row.last_failure is not None and needs_ramp(row):
         return catalog.route(row.target, row.id, needs_ramp=True)
     if not row.deployment:
-        if row.commands > 1:  # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
+        # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
+        if row.commands > 1 and not row.resets:
             return catalog.resolve_as_of(row.created_ms, service, handler)
         return catalog.route(row.target, row.id)
     try:

@@ -160,6 +160,20 @@ async def parent(ctx: Context) -> str:
     return await ctx.call(child)
 
 
+@shop.handler(journal_retention=0)
+async def unretained(ctx: Context) -> str:
+    await ctx.sleep("1h")
+    return "late"
+
+
+@shop.handler(cancel_abandoned=False)
+async def awaits_two(ctx: Context) -> str:
+    call, answer = ctx.call(unretained), ctx.awakeable(str)
+    await ctx.run(note, answer.id)
+    await ctx.run(ship)
+    return await call + await answer
+
+
 @shop.handler
 async def slow(ctx: Context) -> str:
     await ctx.run(note, "slow")
@@ -411,10 +425,47 @@ async def test_a_kept_callee_delivers_whether_it_still_runs_or_has_ended(engine:
     assert happened() == ["slow", "ship"]
 
 
+async def test_a_result_and_an_answer_that_come_between_the_failure_and_the_reset_are_kept(engine: Engine) -> None:
+    handle = await failed(engine, awaits_two)
+    for answer in (" answer", " repetition"):
+        await engine.resolve_awakeable(world.events[0], answer)
+    await engine.advance("2h")
+    await reset(engine, handle.id)
+    assert await handle.result() == "late answer"
+
+
+async def test_a_callee_that_is_named_goes_on_with_the_latest_code() -> None:
+    def version(is_fixed: bool) -> Any:
+        service = Service("s")
+
+        @service.handler
+        async def pay(ctx: Context) -> None:
+            await ctx.run(charge, ctx.uuid())
+            if not is_fixed:
+                raise TerminalError("a bug")
+
+        @service.handler
+        async def order(ctx: Context) -> None:
+            await ctx.call(pay)
+
+        return service, order
+
+    service, order = version(is_fixed=False)
+    async with Engine([service]) as engine:
+        await engine.advance("1h")
+        handle = await failed(engine, order)
+        await engine.deploy([version(is_fixed=True)[0]])
+        await reset(engine, handle.id, "pay")
+        await handle.result()
+        assert world.events == ["charge"]
+
+
 async def test_a_dropped_callee_is_cancelled() -> None:
     async with Engine([shop]) as engine:
         handle = await failed(engine, beside)
-        await reset(engine, handle.id, "shop/slow")
+        with pytest.raises(IngressError, match="called anew"):
+            await reset(engine, handle.id, "1")
+        await reset(engine, handle.id, "1", force=True)
         await handle.result(timeout=None)
         results = "SELECT completion_result FROM sys_invocation WHERE target_handler_name = 'slow' ORDER BY 1"
         assert await rows(engine, results) == [["failure"], ["success"]]

@@ -164,6 +164,8 @@ class JobParts:
         job, invoker = step.job, self._node.invokers.get(processor.partition)
         conditions = filter_of(request_of(job), job.created_ms).conditions()
         scanned, following = _scan(processor, t.INVOCATIONS, b"", step.start)
+        if request_of(job).action in (pb.Job.RESET, pb.Job.RESTART):
+            scanned = [(sub, row) for sub, row in scanned if not row.earlier_run_of]
         ids = tuple(
             row.id
             for _, row in scanned

@@ -275,6 +275,8 @@ def _refusals(node: Connection, operation: Operation, ids: tuple[str, ...]) -> d
 def _select(node: Connection, operation: Operation, selection: InvocationFilter, yes: bool, as_json: bool) -> list[str]:
     if not selection.statuses:
         selection = replace(selection, statuses=operation.statuses)
+    if operation.rpc == RESET.rpc:
+        selection = replace(selection, where=(*selection.where, "earlier_run_of IS NULL"))
     selected: list[str] = []
     with Progress() as progress:
         for invocation_id in matching_ids(node, selection):

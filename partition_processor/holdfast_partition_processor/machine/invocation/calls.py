@@ -13,7 +13,13 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, retention, workflow_updates
+from holdfast_partition_processor.machine.invocation import (
+    late_results,
+    left_calls,
+    lifecycle,
+    retention,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
@@ -185,7 +191,10 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
         schedules.run_ended(context, command)
         return
     update = load(context, sink.caller)
-    if update is None or update.row.status is _COMPLETED or not is_well_formed(sink):
+    if update is None or not is_well_formed(sink):
+        return
+    if update.row.status is _COMPLETED:
+        late_results.keep_result(context, update, command)
         return
     if sink.incarnation and sink.incarnation != update.row.incarnation:
         left_calls.note_result(context, update, sink)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import left_calls, lifecycle, workflow_updates
+from holdfast_partition_processor.machine.invocation import late_results, left_calls, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import (
     failure_message,
@@ -58,6 +58,8 @@ def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_onc
     """Deliver a signal that is addressed by index. With ``only_once``, a second one with this ``key`` is dropped."""
     update = _recipient(context, command)
     if update is None:
+        if only_once and (ended := load(context, command.id)) is not None and ended.row.has_started:
+            late_results.keep(context, ended, key, command.notification)
         return
     if not update.row.has_started:
         context.reply(command.request, Outcome.NOT_FOUND, "the invocation has not started")

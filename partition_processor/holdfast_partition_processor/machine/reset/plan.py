@@ -21,7 +21,7 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.limits import holds
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
-from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -95,6 +95,7 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     renews = bool(undos) or (bool(repeats_done) and (bool(cleanup) or reporter is not None))
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
+    doubts += _call_doubts(run, cut, undos, renews)
     if renews and repeats_done:
         doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
     elif repeats_done and not from_step:
@@ -155,7 +156,12 @@ def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
         problem = f"{len(named):,} steps have that name: {listed(named, _NAMES_SHOWN_MAX)}; give the entry's number"
         raise ResetRefused(Outcome.INVALID, problem)
     step = named[0]
-    return (_cut_for_step(run, step) if step.code == M.RUN else step.index), step
+    if step.code == M.RUN:
+        return _cut_for_step(run, step), step
+    if step.code == M.CALL and not run.has_succeeded(step):  # Its callee goes on, and keeps what it has done.
+        result = run.result_of(step)
+        return (run.end if result is None else min(result.index, run.end)), step
+    return step.index, step
 
 
 def _cut_for_step(run: RecordedRun, step: Entry) -> int:
@@ -176,7 +182,7 @@ def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
     elif cause.code == M.RUN_COMPLETION:
         cut = _cut_for_step(run, run.command_of[cause.message.completion_id])
     else:
-        cut = min(cause.index, run.end)
+        cut = run.reaction if cause is run.cancellation else min(cause.index, run.end)
     while True:
         held = holds.first_unreleased(storage, t.sortable_id(run.row.id), cut - 1)
         start = min([cut if held is None else held[0], *map(run.start_of_undone, run.undos_dropped_at(cut))])
@@ -187,19 +193,22 @@ def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
 
 def _cause_of_failure(run: RecordedRun) -> Entry | None:
     """Return the failed result or the cancellation that has ended the run, as far as its journal tells."""
-    cancellation = next((each for each in run.entries if each.is_cancellation), None)
-    cancelled = run.cancelled_callees(run.end)
-    failures = [
-        each
-        for each in run.entries[: run.end - 1 if cancellation is None else cancellation.index]
+    cancellation, cancelled = run.cancellation, run.cancelled_callees(run.end)
+    failed = [
+        (each, command)
+        for each in run.entries[: run.end - 1]
         if each.is_failure
         and (command := run.command_of.get(each.message.completion_id)) is not None
         and command.code in _RETRIED
         and not (command.code == M.CALL and run.callee_of(command) in cancelled)
     ]
+    failures = [each for each, _ in failed if cancellation is None or each.index < cancellation.index]
     ending = run.row.failure
-    if ending is None or ending == lifecycle.KILLED:
-        return cancellation if ending is not None else None
+    if ending is None or ending == lifecycle.KILLED:  # A saga that was interrupted first finishes undoing.
+        return cancellation if ending is not None and not _unfinished(run, run.undos) else None
+    for each, command in failed:
+        if command in run.undos and each.message.failure.message in ending.message:
+            return each
     raised = [each for each in failures if each.message.failure.message in ending.message]
     if cancellation is not None and (ending.code == lifecycle.CANCELLED.code or run.row.stop is not None or not raised):
         return cancellation
@@ -249,7 +258,10 @@ def _cleanup(run: RecordedRun, cut: int) -> tuple[int, list[Entry]]:
     The handler may have run those to undo its work. One that fails without a failed step has decided that from some
     result, so everything after the first step that is run again counts."""
     dropped = run.entries[cut - 1 : run.end - 1]
-    trigger = next((each.index for each in dropped if each.is_failure or each.is_cancellation), None)
+    triggers = [each.index for each in dropped if each.is_failure and not each.is_cancellation]
+    if run.cancellation is not None and cut <= run.reaction:
+        triggers.append(run.reaction)
+    trigger = min(triggers, default=None)
     if trigger is None and run.undos_dropped_at(cut):
         trigger = run.undos_dropped_at(cut)[0].index
     if trigger is None and run.row.output_index and run.row.failure is not None:
@@ -259,17 +271,29 @@ def _cleanup(run: RecordedRun, cut: int) -> tuple[int, list[Entry]]:
     return trigger, [each for each in run.steps if each.index >= trigger and not each.issued_at.HasField("undo")]
 
 
+def _unfinished(run: RecordedRun, undos: list[Entry]) -> list[Entry]:
+    """Return the undos that have not succeeded, or after which their saga has not gone on."""
+    last = {each.issued_at.undo.began_after: each for each in undos}.values()
+    return [each for each in undos if not run.has_succeeded(each) or (each.issued_at.undo.left and each in last)]
+
+
 def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
-    last_undos = {each.issued_at.undo.began_after: each for each in undos}.values()
-    unfinished = [each for each in undos if not run.has_succeeded(each)]
-    if unfinished or any(each.issued_at.undo.left for each in last_undos):
-        where = f" at {listed(unfinished)}" if unfinished else ""
-        yield f"the undoing of a saga has not finished{where}, so its work may be done twice"
+    if unfinished := _unfinished(run, undos):
+        yield f"the undoing of a saga has not finished at {listed(unfinished)}, so its work may be done twice"
     if unknown := [each for each in undos if not each.issued_at.undo.HasField("drawn_after")]:
         yield (
             f"{listed(unknown)} got no ctx.uuid() that a reset can renew, so a provider may take the repeated work for "
             "a duplicate of what was undone (ctx.id, ctx.key and the input stay the same)"
         )
+
+
+def _call_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: bool) -> Iterator[str]:
+    calls = [each for each in run.steps if each.index >= cut and each.code in CALLS and each not in undos]
+    undone = range(min((run.index_after(each.issued_at.undo.block_after) for each in undos), default=run.end), run.end)
+    if anew := [each for each in calls if not run.finds_callee_again(each) and each.index not in undone]:
+        yield f"{listed(anew)} would be called anew, with new references, so what it has done may be done twice"
+    if renews and (found := [each for each in calls if run.finds_callee_again(each) and run.has_succeeded(each)]):
+        yield f"{listed(found)} has a key, so it may return its earlier result although its work was undone"
 
 
 def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry]) -> Iterator[str]:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.identifiers import encode_invocation_id
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
 _WITH_EFFECT = CALLS | {M.RUN}
@@ -28,10 +31,8 @@ class Entry:
     code: int
     frame: t.Frame
     message: Any
-
-    @property
-    def body(self) -> bytes:
-        return self.frame.raw[HEADER_BYTES:]
+    issued_at: pb.IssuedAt = field(default_factory=pb.IssuedAt)
+    """What Holdfast's SDK has added to a command."""
 
     @property
     def is_command(self) -> bool:
@@ -51,11 +52,6 @@ class Entry:
         if self.code in CALLS:
             return f"{self.message.service_name}/{self.message.handler_name}"
         return self.message.name if self.code in (M.RUN, M.SLEEP) else ""
-
-    @cached_property
-    def issued_at(self) -> pb.IssuedAt:
-        """What Holdfast's SDK has added to a command."""
-        return pb.IssuedAt.FromString(self.body)
 
     def __str__(self) -> str:
         return f"{self.name[:NAME_CHARACTERS_MAX]} (entry {self.index})" if self.name else f"entry {self.index}"
@@ -80,13 +76,28 @@ class RecordedRun:
                 if entry.message.HasField("completion_id"):
                     self._completions[entry.message.completion_id] = entry
             else:
-                entry = Entry(index, len(self.commands) + 1, code, frame, RULES[code].message.FromString(body))
+                message, marks = RULES[code].message.FromString(body), pb.IssuedAt.FromString(body)
+                entry = Entry(index, len(self.commands) + 1, code, frame, message, marks)
                 self.commands.append(entry)
                 self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
             self.entries.append(entry)
         self.steps = [each for each in self.commands if each.code in _WITH_EFFECT]
         """The commands that act on the world: steps, calls and sends."""
         self.undos = [each for each in self.steps if each.issued_at.HasField("undo")]
+        self.cancellation = next((each for each in self.entries if each.is_cancellation), None)
+        """The first one."""
+
+    @cached_property
+    def reaction(self) -> int:
+        """The last cut that keeps nothing of what the handler did after it had seen a cancellation.
+
+        Commands that were on their way then follow the signal in the journal, but don't depend on it."""
+        if self.cancellation is None:
+            return self.end
+        marks = (each.issued_at for each in self.commands[self.cancellation.number :])
+        unaware = next((each.cancelled_after for each in marks if each.HasField("cancelled_after")), 0)
+        after_unaware = self.commands[unaware - 1].index + 1 if 0 < unaware <= len(self.commands) else 0
+        return min(max(self.cancellation.index, after_unaware), self.end)
 
     def result_of(self, command: Entry) -> Entry | None:
         return self._completions.get(getattr(command.message, "result_completion_id", -1))
@@ -94,6 +105,12 @@ class RecordedRun:
     def callee_of(self, call: Entry) -> str:
         found = self._completions.get(call.message.invocation_id_notification_idx)
         return "" if found is None else str(found.message.invocation_id)
+
+    def finds_callee_again(self, call: Entry) -> bool:
+        """Return whether the callee's id follows from an idempotency key or a workflow key."""
+        message = call.message
+        workflow = workflow_id(message.service_name, within(message.scope, message.key))
+        return message.HasField("idempotency_key") or self.callee_of(call) == encode_invocation_id(workflow)
 
     def has_succeeded(self, step: Entry) -> bool:
         result = self.result_of(step)

@@ -23,10 +23,18 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import checkpoint, left_calls, lifecycle, references, retention
+from holdfast_partition_processor.machine.invocation import (
+    checkpoint,
+    late_results,
+    left_calls,
+    lifecycle,
+    references,
+    retention,
+)
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index, remove_from_index
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import commands, list_reads, step_records, streams
+from holdfast_partition_processor.machine.journal.notification import is_completion
 from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.machine.objects import locks, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
@@ -37,9 +45,7 @@ from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged
-from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
-from holdfast_partition_processor.model.scope import within
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id, seed_of
 
@@ -99,8 +105,10 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     input_frame = storage.get(t.JOURNAL, old.sub, _INDEX_0)
     assert input_frame is not None, "a journal that is not purged has its input"
     carried = checkpoint.recent_signal_ids(context, old) + left_calls.open_rows(context, old)
-    large_reads = [each for each in storage.scan(t.LARGE_READS, old.sub) if each[1] < plan.cut]
+    unmoved = plan.cut if plan.run.cancellation is None else min(plan.cut, plan.run.cancellation.index)
+    large_reads = [each for each in storage.scan(t.LARGE_READS, old.sub) if each[1] < unmoved]
     progress = list(storage.scan(t.STEP_RECORDS, old.sub))
+    late = late_results.read(context, old)
     earlier = earlier_runs.keep(context, row)
     _end_old_run(context, old)
     _roll_back(context, old, plan)
@@ -123,6 +131,11 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     storage.put(t.JOURNAL, new.sub, _INDEX_0, t.Frame(input_frame.raw, context.now_ms))
     new.journal_bytes = len(input_frame.raw)
     open_commands = append_entries(context, new, kept_updates.frames_of(plan.run, _kept_entries(plan)))
+    for sub, body in late.items():
+        if not is_completion(sub):
+            new.notify(context, sub, M.SIGNAL, body)
+        elif (number := int.from_bytes(sub, "big")) in open_commands:
+            new.complete(context, M.CALL_COMPLETION, number, body)
     for sub, value in carried:
         storage.put(t.COMPLETED_COMMANDS, new.sub, sub, value)
     for sub, index in large_reads:
@@ -216,7 +229,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
 
 def _kept_entries(plan: ResetPlan) -> Iterator[Entry]:
     run = plan.run
-    yield from run.entries[: plan.cut - 1]
+    yield from (each for each in run.entries[: plan.cut - 1] if not each.is_cancellation or plan.cut > run.reaction)
     for entry in run.entries[plan.cut - 1 :]:
         if entry.code == M.SIGNAL:
             if not entry.is_cancellation:
@@ -255,13 +268,11 @@ def _cancel_dropped_calls(context: ApplyContext, plan: ResetPlan) -> None:
     cancelled = run.cancelled_callees(run.end)
     for call in run.steps:
         message = call.message
-        if call.index < plan.cut or call.code not in CALLS or message.HasField("idempotency_key"):
+        if call.index < plan.cut or call.code not in CALLS or run.finds_callee_again(call):
             continue
         is_open = run.result_of(call) is None if call.code == M.CALL else message.invoke_time > context.now_ms
         if is_open and (callee := run.callee_of(call)) and callee not in cancelled:
-            callee_id = decode_invocation_id(callee)
-            if callee_id != workflow_id(message.service_name, within(message.scope, message.key)):
-                context.send(c.Cancel(callee_id))
+            context.send(c.Cancel(decode_invocation_id(callee)))
 
 
 def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:
@@ -276,6 +287,8 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
         elif command.code == M.CALL:
             callee, number = run.callee_of(command), command.message.result_completion_id
             sink = c.ResponseSink(new.id, number, M.CALL_COMPLETION, new.row.incarnation)
+            if new.is_completed(context, number):  # Its result came late.
+                continue
             if callee in cancelled:
                 context.send(c.Attach(decode_invocation_id(callee), sink, wait=True))
             else:

@@ -117,6 +117,7 @@ class Journal:
         "_position",
         "_recorded",
         "_waiting",
+        "annotation",
         "cancel_requested",
         "cancelled_from",
         "cancels",
@@ -135,7 +136,6 @@ class Journal:
         "provisional",
         "rules",
         "signals",
-        "undo_field",
         "urgent",
     )
 
@@ -186,8 +186,8 @@ class Journal:
         self._patches: dict[str, bool] = {}  # by change name, the result of `patched`
         self._late_marker: tuple[str, int] | None = None  # its name and completion id; see `mark_later`
         self._passed_patches: list[str] | None = None  # see `take_passed_patches`
-        self.undo_field = b""
-        """Added to each new command, while a saga starts an undo."""
+        self.annotation = b""
+        """Encoded fields of `IssuedAt` that are added to each new command, for a later reset."""
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
@@ -252,6 +252,8 @@ class Journal:
         elif (number := notification.completion_id) or notification.HasField("completion_id"):
             self._deliver_completion(number, notification)
         elif notification.signal_id == SIGNAL_CANCEL:
+            if not self.cancels:
+                self.annotation = IssuedAt(cancelled_after=self._position).SerializeToString()
             self.cancel_requested = True
             self.cancels += 1
             self.cancelled_from = self._next_completion_id
@@ -317,8 +319,8 @@ class Journal:
             place += mark
         if draws:
             place += draws
-        if self.undo_field:
-            place += self.undo_field
+        if self.annotation:
+            place += self.annotation
         position = self._position
         if not position:
             place += RULES_FIELD

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
 
+import holdfast
 from holdfast import (
     Cancelled,
     Context,
@@ -311,6 +312,20 @@ async def signals(ctx: ObjectContext, layer: int, name: str, values: list[int]) 
     return [await ctx.signal(name, int) for _ in values]
 
 
+async def events(ctx: ObjectContext, layer: int, name: str, values: list[int]) -> list[Any]:
+    """Publish events and receive them, each once, although a wait for them was cancelled."""
+    event = holdfast.Event(name, int)[ctx.id]  # Earlier releases, which also run this module, have no events.
+    abandoned = ctx.wait_for(event)
+    for value in values:
+        ctx.publish(event, value)
+    abandoned.cancel()
+    received = await asyncio.gather(*(ctx.wait_for(event) for _ in values))
+    try:
+        return [*received, await ctx.wait_for(event, timeout=SECOND)]
+    except TimeoutError:
+        return [*received]
+
+
 async def client_signals(ctx: ObjectContext, layer: int, name: str, values: list[int]) -> list[int]:
     """Receive signals from a client."""
     await ctx.run(order_signals, ctx.id, name, values)
@@ -425,7 +440,7 @@ LEAVES = (*REPEATABLE, awakeable, signals, client_signals, live_thrice, state_tt
 CALLS = (call, call_unguarded, send, call_twice, attach, restart, cancel, kill)
 COMBINATORS = (together, in_any_order, first, in_time)
 COMMANDS: dict[str, Callable[..., Awaitable[Any]]] = {
-    each.__name__: each for each in (*OF_STATE, *LEAVES, fail, *CALLS, *COMBINATORS)
+    each.__name__: each for each in (*OF_STATE, *LEAVES, events, fail, *CALLS, *COMBINATORS)
 }
 layers = [Layer(number) for number in range(LAYERS)]
 OTHERS = [friends, decision, loans, trees.machine]

@@ -63,7 +63,7 @@ class World:
                 return "too late"
             case ["awakeable", n]:
                 return answer(n)
-            case ["signals" | "client_signals", _, values]:
+            case ["signals" | "client_signals" | "events", _, values]:
                 return values
             case ["live_thrice", n]:
                 return expected_incarnation_results(n)
@@ -129,6 +129,8 @@ def workflow(n: int) -> list[Any]:
 class ProgramGenerator:
     """Generates programs that use up to ``keys`` objects in each layer, whose keys start with ``prefix``."""
 
+    uses_events = True
+
     def __init__(self, rng: Random, keys: int, prefix: str = "k") -> None:
         self._rng = rng
         self._keys = keys
@@ -183,7 +185,8 @@ class ProgramGenerator:
         if name not in ("signals", "client_signals"):
             return [name, self._number()]
         self._signals += 1
-        return [name, f"s{self._signals}", [self._number() for _ in range(self._rng.randint(1, 3))]]
+        values = [self._number() for _ in range(self._rng.randint(1, 3))]
+        return ["events" if self.uses_events and values[0] % 3 == 0 else name, f"s{self._signals}", values]
 
     def _callee(self, layer: int) -> list[Any]:
         return [self._rng.random() < 0.3, self.key(), self.program(layer + 1)]

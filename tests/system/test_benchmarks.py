@@ -127,6 +127,14 @@ def test_moves_prints_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(row["value"] > 0 for row in rows[:-1])
 
 
+def test_events_prints_a_row_for_each_number_of_waiting_and_matching_runs() -> None:
+    rows, _ = run_benchmark("events --waiting 400 --events 20 --matching 10")
+    assert [row["what"] for row in rows] == [
+        "0 match, 40 wait", "1 match, 40 wait", "0 match, 400 wait", "1 match, 400 wait", "10 match, 400 wait",
+    ]  # fmt: skip
+    assert all(row["value"] > 0 for row in rows)
+
+
 def test_sleepers_prints_its_rows_across_a_restart() -> None:
     rows = {row["what"]: row for row in run_benchmark("sleepers --sleepers 300 --wakes 100")[0]}
     assert list(rows) == ["parked", "memory", "mapped", "restart", "memory again", "mapped again", "wake"]

@@ -39,6 +39,8 @@ class Recording:
 class RepeatableGenerator(ProgramGenerator):
     """Draws programs whose stored values don't depend on timing: no two callers race for an object."""
 
+    uses_events = False  # The previous release has none.
+
     def __init__(self, rng: Random, prefix: str) -> None:
         super().__init__(rng, keys=0)
         self._unused_keys = (f"{prefix}-{number}" for number in itertools.count())

@@ -27,9 +27,11 @@ OWN_WAITS_MAX = 100
 """Most open waits of one invocation for one key of an event."""
 KEPT_MAX = 1_000
 """Most kept events with one name and key."""
-RETENTION_MS = 24 * 3_600_000
-"""How long an event is kept by default, and how long its idempotency key is at least."""
-RETENTION_MS_MAX = 365 * RETENTION_MS
+_DAY_MS = 24 * 3_600_000
+RETENTION_MS = 7 * _DAY_MS
+"""How long an event is kept by default. A handler that sleeps over a weekend and then looks for one must find it."""
+RETENTION_MS_MAX = 365 * _DAY_MS
+IDEMPOTENCY_RETENTION_MS = _DAY_MS
 
 TIMED_OUT, MISSED, TOO_MANY = 408, 410, 429
 """The codes with which a wait fails."""

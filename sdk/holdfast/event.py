@@ -45,10 +45,9 @@ class Event(Generic[T]):
     def __init__(self: Event[None], name: str, *, retention: Duration = ...) -> None: ...
     @overload
     def __init__(self, name: str, type: type[T] | Serde[T], *, retention: Duration = ...) -> None: ...
-    def __init__(self, name: str, type: Any = None, *, retention: Duration = "1d") -> None:
-        """``retention`` is how long an event that this program publishes is kept for waits that begin later.
-
-        Raises DefinitionError."""
+    def __init__(self, name: str, type: Any = None, *, retention: Duration = events.RETENTION_MS / 1000) -> None:
+        """``retention`` is how long an event that this program publishes is kept for waits that begin later: by
+        default a week. Raises DefinitionError."""
         if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise DefinitionError(f"the name of an event must be a str, as in Event('order.paid', Payment): {name!r}")
         try:

@@ -36,6 +36,14 @@ class Audience(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (self.includes_private or not is_private) and (self.services is None or covers(self.services, service))
 
 
+class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The moment from which events count for an invocation's waits. Checkpoints and resets keep it."""
+
+    ms: int
+    index: int = 0  # In that millisecond, events of the same partition count from this log entry on.
+    spent_ms: int = 0  # Events until then don't cancel it: it was cancelled, and then reset at that time.
+
+
 class KeptEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that later waits can still receive."""
 

@@ -101,7 +101,7 @@ KEPT_CALLS_FORMAT = 4
 RESULT_IN_JOURNAL_FORMAT = 4
 """From this format on, OUTPUT holds a result only after the journal, which ends with it, is purged."""
 EVENTS_FORMAT = 4
-"""Introduced events, `Invoke.sent_ms` and `Invocation.first_incarnation`."""
+"""Introduced events, `Invoke.sent_ms` and `Invocation.origin`."""
 INPUT_DIGEST_FORMAT = 4
 """Introduced `Invocation.input_digest`."""
 HOLDS_FORMAT = 4

@@ -48,7 +48,7 @@ RETAINED_PERMITS    b""                      invocation id, step u32         nam
 LIMIT_HOLDERS       limit id                 index u32                       Holder
 LEFT_HOLDS          invocation id            ticket u64, lender's id         LeftHold
 EVENT_TOPICS        b""                      topic id                        Topic
-EVENTS_KEPT         topic id                 position u64                    KeptEvent
+EVENTS_KEPT         topic id, or cursor id   position u64                    KeptEvent
 EVENT_WAITS         topic id                 receiver, completion id u32     AwaitEvent
 EVENT_CURSORS       b""                      topic id, receiver              Cursor
 EVENT_PUBLICATIONS  b""                      partition key, event id         Publication

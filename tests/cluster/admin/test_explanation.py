@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.admin.invocations.explanation import explain
+from holdfast_cluster.admin.invocations.explanation import causes_of, explain
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
@@ -12,6 +12,7 @@ from holdfast_partition_processor.model.command import (
     Pause,
     PauseInvocation,
     ResolvedCall,
+    ResolvedEvent,
     Retry,
     StoredFrame,
     Target,
@@ -50,6 +51,20 @@ def call(number: int, service: str, key: str) -> StoredFrame:
 
 def suspend(**waiting: list[int] | list[str]) -> StoredFrame:
     return StoredFrame(M.SUSPENSION, pb.SuspensionMessage(**waiting).SerializeToString())  # type: ignore[arg-type]
+
+
+def test_a_wait_for_an_event_is_explained_until_it_is_withdrawn(node: MemoryNode) -> None:
+    waiting = node.invoke(1)
+    resolved = ResolvedCall(Target("s", "h", None, HandlerType.SERVICE), event=ResolvedEvent())
+    waits = [pb.AwaitEventCommandMessage(event="paid", key=f"o/{n}", result_completion_id=n) for n in (1, 2)]
+    withdrawal = pb.WithdrawEventWaitCommandMessage(event="paid", key="o/1", wait=1)
+    frames = [StoredFrame(M.AWAIT_EVENT, each.SerializeToString(), resolved) for each in waits]
+    node.effects(waiting, *frames, StoredFrame(M.WITHDRAW_EVENT_WAIT, withdrawal.SerializeToString()))
+    row = node.of(waiting).storage.get_invocation(t.sortable_id(waiting))
+    assert row is not None
+    [cause] = causes_of(row, node.of(waiting).storage, None, lambda _: None, is_leading=False)
+    assert cause.text == "it waits for the event paid['o/2']"
+    assert cause.remedy.endswith("POST /holdfast/events/paid/o%2F2")
 
 
 def test_timers_and_signals_are_explained_with_their_remedies(node: MemoryNode) -> None:

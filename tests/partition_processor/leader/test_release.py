@@ -2,6 +2,7 @@
 
 import pytest
 
+from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import release
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
@@ -121,6 +122,19 @@ async def test_calls_lose_their_traces_until_all_nodes_can_store_them():
     ]
     with pytest.raises(UpgradeIncomplete):
         f.processor.submit(Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.SET_ATTRIBUTES, b""))))
+
+
+@pytest.mark.parametrize("code", [MessageType.PUBLISH_EVENT, MessageType.AWAIT_EVENT, None])
+async def test_events_and_subscribers_are_refused_until_all_nodes_can_apply_them(code):
+    f = leading()
+    f.processor._proposals.format = 3
+    f.processor._behind = lambda needed: ["node-2"] if needed >= 4 else []
+    rule = c.PayloadRule()
+    handler = c.Handler("h", c.HandlerType.SERVICE, rule, rule, metadata=(("holdfast.on", "paid"),))
+    app = c.Deployment("dp_1", "a:1", 0, "sdk", 6, 6, (c.Service("s", c.ServiceType.SERVICE, (handler,)),))
+    command = c.RegisterDeployment(app) if code is None else c.Effects(bytes(24), 1, (c.StoredFrame(code, b""),))
+    with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
+        f.processor.submit(command)
 
 
 @pytest.mark.parametrize("code", [MessageType.APPEND_LIST, MessageType.TRIM_LIST, MessageType.READ_LIST])

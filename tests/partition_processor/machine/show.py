@@ -40,7 +40,7 @@ _HIDDEN_FIELDS = {
     "modified_ms",
     "by",
     "incarnation",
-    "first_incarnation",
+    "origin",
     "input_digest",
     "last_progress_ms",
     "execute_at_ms",

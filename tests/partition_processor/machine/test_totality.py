@@ -216,7 +216,7 @@ message_commands = st.one_of(
         c.AwaitEvent, topic_ids, receivers, sinks, texts, texts, flags, numbers, numbers, numbers, numbers, numbers,
         flags, numbers,
     ),
-    st.builds(c.WithdrawWait, topic_ids, receivers, sinks),
+    st.builds(c.WithdrawWait, topic_ids, receivers, sinks, st.none() | bodies, numbers),
     st.builds(c.CancelByEvent, ids, small, small, failures),
     st.builds(c.KeepHold, ids, ids, ids, numbers),
     st.builds(c.RetainPermit, limit_ids),

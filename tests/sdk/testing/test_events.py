@@ -31,6 +31,7 @@ from holdfast import (
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import events
+from holdfast_proto.admin_pb2 import ResetInvocationRequest
 
 
 @dataclass
@@ -111,6 +112,24 @@ async def test_a_handler_publishes_once_through_crashes_and_learns_who_received_
         assert [await engine.attach(each) for each in dict.fromkeys(ids)] == [1, 1, 2]
 
 
+async def test_subscribers_can_be_batched_and_debounced() -> None:
+    app, seen = Service("app"), list[object]()
+
+    @app.handler(on=tick, batch=10, max_wait=5)
+    async def store(ctx: Context, numbers: list[int]) -> None:
+        await ctx.run(seen.append, numbers)
+
+    @app.handler(on=tick, debounce=10)
+    async def index(ctx: Context, number: int) -> None:
+        await ctx.run(seen.append, number)
+
+    async with Engine([app]) as engine:
+        for number in range(3):
+            await engine.publish(tick["k"], number)
+        await engine.advance(60)
+        assert seen == [[0, 1, 2], 2]
+
+
 async def test_a_renamed_subscriber_is_called_under_one_name_only() -> None:
     async def handle(ctx: Context) -> None: ...
 
@@ -182,7 +201,7 @@ async def test_a_loop_gets_each_event_once_across_checkpoints(replay: Any) -> No
         for number in range(6):
             await engine.publish(tick["k"], number)
         assert [await run.result() for run in runs] == [list(range(6))] * 2
-        await engine.advance("3d")
+        await engine.advance("8d")
         assert tables_with_rows(engine) == []
 
 
@@ -253,16 +272,16 @@ async def test_since_skips_late_answers_or_reaches_back() -> None:
 
 async def test_an_event_is_kept_for_its_retention() -> None:
     async def late(ctx: Context, key: str) -> int:
-        await ctx.sleep("2d")
+        await ctx.sleep("8d")
         return await ctx.wait_for(tick[key], timeout=1)
 
     app, handler = served(late)
     async with Engine([app]) as engine:
         kept, lapsed = await engine.send(handler, "kept"), await engine.send(handler, "lapsed")
-        await engine.publish(Event("tick", int, retention="3d")["kept"], 1)
+        await engine.publish(Event("tick", int, retention="9d")["kept"], 1)
         await engine.publish(tick["lapsed"], 2)
         assert await kept.result() == 1
-        with pytest.raises(TerminalError) as error:
+        with pytest.raises(TerminalError, match="may have expired") as error:
             await lapsed.result()
         assert error.value.code == 408
 
@@ -294,7 +313,7 @@ async def test_a_wait_that_times_out_or_is_cancelled_is_deleted_at_once(replay: 
         await engine.settle()
         assert [*counts, waits(engine)] == [1, 0, 1, 0]
         await run.result()
-        await engine.advance("2d")
+        await engine.advance("8d")
         assert tables_with_rows(engine) == []
 
 
@@ -360,6 +379,87 @@ async def test_an_event_during_the_delay_cancels_before_the_first_step_and_not_a
         run = await engine.send(handler, 0, delay=60)
         await engine.publish(stop["k"])
         assert await run.result() == 1
+
+
+# ------------------------------------------------------------ resets
+
+
+async def reset(engine: Engine, id: str, from_step: str = "") -> Any:
+    request = ResetInvocationRequest(id=id, from_step=from_step, force=True)
+    return await engine._connection.administer("ResetInvocation", request, safe_to_repeat=False)
+
+
+@pytest.mark.parametrize("later", ["1h", "8d"])  # While the topic keeps the events, and after.
+async def test_a_reset_gets_the_events_of_the_dropped_waits_again_and_no_others(later: str) -> None:
+    broken = [True]
+
+    async def collect(ctx: Context) -> list[int]:
+        seen = [await ctx.wait_for(tick["k"])]
+        await ctx.step(name="cut")(abs, 1)
+        seen += [await ctx.wait_for(tick["k"]) for _ in range(2)]
+        if await ctx.run(lambda: bool(broken)):
+            raise TerminalError("broken")
+        return [*seen, await ctx.wait_for(tick["k"])]
+
+    app, handler = served(collect, journal_retention="9d")
+    async with Engine([app]) as engine:
+        await engine.publish(tick["k"], 0)
+        run = await engine.send(handler)
+        for number in (1, 2, 3):
+            await engine.publish(tick["k"], number)
+        await engine.advance(later)
+        await engine.publish(tick["k"], 4)
+        await engine.advance(1)
+        broken.clear()
+        await reset(engine, run.id, "cut")
+        assert await run.result() == [1, 2, 3, 4]
+        await engine.advance("10d")
+        assert tables_with_rows(engine) == []
+
+
+@pytest.mark.parametrize("ending", ["timeout", "cancellation"])
+async def test_a_reset_waits_again_and_publishes_nothing_twice(ending: str) -> None:
+    app, calls = Service("app"), list[str]()
+
+    @app.handler(on=paid)
+    async def count(ctx: Context) -> None:
+        await ctx.run(calls.append, ctx.id)
+
+    @app.handler
+    async def order(ctx: Context) -> int:
+        await ctx.cancel_on(stop["k"])
+        await ctx.publish(paid["k"], Payment(1))
+        return await ctx.wait_for(tick["k"], timeout=60)
+
+    async with Engine([app]) as engine:
+        run = await engine.send(order)
+        await engine.settle()
+        if ending == "cancellation":
+            await engine.publish(stop["k"])
+        with pytest.raises(TerminalError):
+            await run.result()
+        await engine.publish(tick["k"], 7)
+        await engine.advance(1)
+        assert "order.paid" in str((await reset(engine, run.id)).kept)
+        assert (await run.result(), len(calls)) == (7, 1)
+
+
+async def test_a_kept_event_whose_receipt_came_too_late_is_confirmed() -> None:
+    broken = [True]
+
+    async def order(ctx: Context) -> bool:
+        published = ctx.publish(stop["k"])
+        if broken:
+            raise TerminalError("broken")
+        return (await published).previously_accepted
+
+    app, handler = served(order)
+    async with Engine([app]) as engine:
+        run = await engine.send(handler)
+        await engine.settle()
+        broken.clear()
+        assert not (await reset(engine, run.id)).repeated_steps
+        assert await run.result()
 
 
 # ------------------------------------------------------------ access, limits and bad input

@@ -21,6 +21,7 @@ from holdfast import (
     Client,
     Context,
     Endpoint,
+    Event,
     Future,
     Handler,
     HandlerCall,
@@ -31,6 +32,7 @@ from holdfast import (
     ObjectContext,
     Proceed,
     Promise,
+    Published,
     RetryPolicy,
     Sent,
     Service,
@@ -279,6 +281,21 @@ def calls_synchronously(address: str) -> None:
         with client.ingest("orders.csv") as producer:
             producer.send(place, Order("a", 1), offset=0)
             producer.options(offset=1).send(deposit["ada"], 5)
+
+
+ordered, closed = Event("ordered", Order), Event("closed")
+
+
+@shop.handler(on=[ordered, closed])
+async def follow(ctx: Context) -> None:
+    assert_type(await ctx.cancel_on(closed["k"]), None)
+    assert_type(await ctx.wait_for(ordered["k"], timeout="3d"), Order)
+    assert_type(await ctx.publish(ordered["k"], Order("a", 1)), Published)
+
+
+async def publish(client: Client, blocking: SyncClient) -> None:
+    assert_type(await client.publish(closed["k"], idempotency_key="one"), Published)
+    assert_type(blocking.publish(ordered["k"], Order("a", 1)).received, bool)
 
 
 class Audit(Interceptor):

@@ -29,6 +29,7 @@ from holdfast_partition_processor.model.event import (
     POSITION_TIME_SHIFT,
     RECEIVER_BYTES,
     TOPIC_ID_BYTES,
+    Audience,
     Cursor,
     Eviction,
     KeptEvent,
@@ -46,6 +47,8 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 
 TIMERS = frozenset({TimerKind.EVENT_TIMEOUT, TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD})
 _NO_RECEIVER = bytes(RECEIVER_BYTES)
+_FIRST_COPY = 1 << (POSITION_TIME_SHIFT - 1)
+"""Within a millisecond, the positions of copies start here, beyond those that published events reach."""
 
 
 # ------------------------------------------------------------ publishing
@@ -70,7 +73,7 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
     receipt = msgspec.json.encode(events.Receipt(handlers, _offer(context, command.id, position, event))).decode()
     if command.may_repeat:
         context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, Publication(receipt, command.token, command.digest))
-        due_ms = max(context.now_ms + events.RETENTION_MS, event.expires_ms)
+        due_ms = context.now_ms + events.IDEMPOTENCY_RETENTION_MS
         context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
     _answer(context, command, receipt)
 
@@ -201,15 +204,28 @@ def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:
         return
     cursor = _cursor(context, command)
     taken = dict(cursor.taken) if cursor.taker == (command.sink.caller, command.sink.incarnation) else {}
-    if (position := taken.pop(command.sink.completion_id, None)) is None:
+    position, expires_ms = taken.pop(command.sink.completion_id, None), 0
+    if command.value is not None:
+        expires_ms = t.clamp_time(context.now_ms + events.RETENTION_MS)
+        position = _keep_for_receiver(
+            context, command, cursor, KeptEvent(command.value, Audience(), context.index, expires_ms)
+        )
+    if position is None:
         return
-    returned = tuple(sorted((*cursor.returned, position)))[-events.KEPT_MAX :]
-    _put_cursor(context, command, cursor, replace(cursor, returned=returned, taken=tuple(taken.items())), 0)
+    returned = tuple(sorted((*cursor.returned, position)))
+    _put_cursor(context, command, cursor, replace(cursor, returned=returned, taken=tuple(taken.items())), expires_ms)
     rows = context.storage.scan(t.EVENT_WAITS, command.id, command.receiver)
     for _, other in list(takewhile(lambda row: row[1].receiver == command.receiver, rows)):
         if (found := _next_event(context, other)) is not None:
             _delete_wait(context, other)
             _deliver(context, other, *found)
+
+
+def _keep_for_receiver(context: ApplyContext, command: c.WithdrawWait, cursor: Cursor, event: KeptEvent) -> int:
+    """Store a copy of an event under the cursor's id, and return its position. It comes after the earlier copies."""
+    position = max((position_at(command.received_ms) + _FIRST_COPY, *(each + 1 for each in cursor.returned)))
+    context.storage.put(t.EVENTS_KEPT, command.id + command.receiver, position_key(position), event)
+    return position
 
 
 def _matches(wait: c.AwaitEvent, position: int, event: KeptEvent) -> bool:
@@ -221,7 +237,9 @@ def _next_event(context: ApplyContext, wait: c.AwaitEvent) -> tuple[int, KeptEve
     """Return the oldest event that the wait may take. An expired one may have outlived the cursor that has read it."""
     cursor = _cursor(context, wait)
     for position in cursor.returned:
-        event = context.storage.get(t.EVENTS_KEPT, wait.id, position_key(position))
+        key = position_key(position)
+        copy = context.storage.get(t.EVENTS_KEPT, wait.id + wait.receiver, key)
+        event = copy or context.storage.get(t.EVENTS_KEPT, wait.id, key)
         if event is not None and event.expires_ms > context.now_ms and _matches(wait, position, event):
             return position, event
     for position, event in _kept(
@@ -252,7 +270,7 @@ def _deliver(context: ApplyContext, wait: c.AwaitEvent, position: int, event: Ke
     taken = cursor.taken if cursor.taker == taker else ()
     advanced = replace(
         cursor,
-        position=max(cursor.position, position),
+        position=cursor.position if position in cursor.returned else position,
         returned=tuple(each for each in cursor.returned if each != position),
         taker=taker,
         taken=(*taken, (wait.sink.completion_id, position))[-events.OWN_WAITS_MAX :],
@@ -262,7 +280,9 @@ def _deliver(context: ApplyContext, wait: c.AwaitEvent, position: int, event: Ke
 
 
 def _time_out(context: ApplyContext, wait: c.AwaitEvent) -> None:
-    _fail(context, wait, events.TIMED_OUT, "has timed out")
+    began_late = wait.sent_ms - wait.since_ms > events.RETENTION_MS
+    hint = "; it looked back further than events are kept by default, so an earlier one may have expired"
+    _fail(context, wait, events.TIMED_OUT, "has timed out" + (hint if began_late else ""))
 
 
 def _fail(context: ApplyContext, wait: c.AwaitEvent, code: int, problem: str) -> None:
@@ -288,6 +308,7 @@ def on_timer(context: ApplyContext, kind: TimerKind, timer_id: bytes, extra: int
         _expire_events(context, topic_id)
     elif kind is TimerKind.EXPIRE_EVENT_RECORD:
         context.storage.delete(t.EVENT_CURSORS, b"", timer_id)
+        context.storage.delete_group(t.EVENTS_KEPT, timer_id)
         context.storage.delete(t.EVENT_PUBLICATIONS, b"", timer_id)
     else:
         wait = context.storage.get(t.EVENT_WAITS, topic_id, timer_id[TOPIC_ID_BYTES:] + t.number_key(extra))

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import Audience
+from holdfast_partition_processor.model.event import Audience, Origin
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, partition_of_id, receiver_id, topic_id
 from holdfast_partition_processor.model.invocation import Invocation
@@ -75,13 +77,7 @@ def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
 
 def _register(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> None:
     topic = topic_id(message.event, message.key)
-    since_ms, since_index = min(row.created_ms, row.sent_ms or row.created_ms), 0
-    if message.HasField("since_ms"):
-        since_ms = t.clamp_time(message.since_ms)
-    elif message.cancels and row.cancelled_ms:  # It has outlived a cancellation, which must not be repeated.
-        since_ms = row.cancelled_ms + 1
-    elif not row.sent_ms and partition_of_id(topic, context.partitions) == context.partition:
-        since_index = row.first_incarnation or row.incarnation
+    since_ms, since_index = _since(context, row, message, topic)
     until_ms = message.until_ms
     if message.HasField("timeout_ms"):
         until_ms = max(context.now_ms + message.timeout_ms, 1) if message.timeout_ms else 1
@@ -102,6 +98,19 @@ def _register(context: ApplyContext, row: Invocation, message: pb.AwaitEventComm
             cancelled_ms=row.cancelled_ms,
         )
     )
+
+
+def _since(
+    context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, topic: bytes
+) -> tuple[int, int]:
+    """Return the time from which events count for a wait, and the log index that decides within that millisecond."""
+    origin, is_local = row.events_since, partition_of_id(topic, context.partitions) == context.partition
+    since = (
+        (t.clamp_time(message.since_ms), 0) if message.HasField("since_ms") else (origin.ms, origin.index * is_local)
+    )
+    if message.cancels and (spent_ms := max(row.cancelled_ms, origin.spent_ms)):  # No event cancels it twice.
+        return max(since, (spent_ms, context.index) if is_local else (spent_ms + 1, 0))
+    return since
 
 
 def _position_of_trigger(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> int:
@@ -139,6 +148,24 @@ def register_copied(context: ApplyContext, old: Invocation, new: InvocationUpdat
         _register(context, new.row, message)
 
 
+def origin_after_reset(context: ApplyContext, old: Invocation) -> Origin:
+    return replace(old.events_since, spent_ms=context.now_ms) if old.cancelled_ms else old.events_since
+
+
+def give_back(
+    context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, value: bytes, received_ms: int
+) -> None:
+    """Let the next wait get the event that a wait had received which a reset drops."""
+    receiver, sink = _receiver(row, cancels=False), _sink(row, message.result_completion_id)
+    context.send(c.WithdrawWait(topic_id(message.event, message.key), receiver, sink, value, received_ms))
+
+
+def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.PublishEventCommandMessage) -> None:
+    """Complete a copied PublishEvent command whose receipt came too late for the earlier run."""
+    receipt, number = msgspec.json.encode(events.Receipt({}, 0, previously_accepted=True)), message.result_completion_id
+    new.complete(context, M.PUBLISH_EVENT_COMPLETION, number, completion(number, receipt, None))
+
+
 def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[pb.AwaitEventCommandMessage]:
     """Yield the waits that their topics may still hold. The result of one that cancels is only a confirmation."""
     waits: dict[int, pb.AwaitEventCommandMessage] = {}
@@ -156,7 +183,7 @@ def _receiver(row: Invocation, cancels: bool) -> bytes:
     """A later run of a workflow key or an idempotency key has the same id, but is another receiver."""
     if row.target.type is c.HandlerType.EXCLUSIVE and not cancels:
         return receiver_id(b"object" + t.object_group(row.target.service, row.target.key or ""))
-    return receiver_id((b"cancel" if cancels else b"wait") + row.id + row.created_ms.to_bytes(8, "big"))
+    return receiver_id((b"cancel" if cancels else b"wait") + row.id + row.events_since.ms.to_bytes(8, "big"))
 
 
 def _sink(row: Invocation, completion_id: int) -> c.ResponseSink:

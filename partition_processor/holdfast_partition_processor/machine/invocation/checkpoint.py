@@ -61,8 +61,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     if update.row.awaits_events:
         waits.withdraw_all(context, update)
     if context.format >= EVENTS_FORMAT:
-        first = update.row.first_incarnation or update.row.incarnation
-        update.row = replace(update.row, awaits_events=False, first_incarnation=first)
+        update.row = replace(update.row, awaits_events=False, origin=update.row.events_since)
     if update.sleeps:
         lifecycle.drop_sleeps(context, update)
     if update.row.list_bytes:

@@ -53,6 +53,7 @@ from holdfast_partition_processor.model.command import (
     LimitTaken,
     WithdrawAttempt,
 )
+from holdfast_partition_processor.model.event import Origin
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
@@ -127,7 +128,7 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) ->
         flow=command.flow,
         attributes=command.attributes,
         call_seed=run,
-        sent_ms=command.sent_ms,
+        origin=Origin(min(command.sent_ms, context.now_ms)) if command.sent_ms else None,
     )
     if run > FIRST_RUN:
         row = references.as_later_run(row, run)

@@ -32,7 +32,7 @@ from holdfast_proto.identifiers import encode_invocation_id
 
 RESETS_MAX = 100
 """The most resets of one invocation, since its row and each of its attempts carry them all."""
-_RETRIED = frozenset({M.RUN, M.CALL, M.ATTACH_INVOCATION})
+_RETRIED = frozenset({M.RUN, M.CALL, M.ATTACH_INVOCATION, M.AWAIT_EVENT})
 _NAMES_SHOWN_MAX = 20
 
 
@@ -58,11 +58,12 @@ class ResetPlan:
 
     @property
     def kept_steps(self) -> list[Entry]:
-        return [each for each in self.run.steps if each.index < self.cut and each not in self.reopened]
+        repeated = set(self.repeated_steps)
+        return [each for each in self.run.steps if each not in repeated]
 
     @property
     def repeated_steps(self) -> list[Entry]:
-        return [each for each in self.run.steps if each.index >= self.cut or each in self.reopened]
+        return _repeated(self.run, self.cut, self.reopened)
 
     def check(self, force: bool) -> None:
         """Raise ResetRefused if there are doubts that the operator has not overruled."""
@@ -86,7 +87,7 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     undos = run.undos_dropped_at(cut)
     trigger, cleanup = _cleanup(run, cut)
     reporter = None if row.flow is None or row.failure is None else row.flow.on_failure
-    repeated = [each for each in run.steps if each.index >= cut or each in reopened]
+    repeated = _repeated(run, cut, reopened)
     done_before = [each for each in run.steps if each.index < trigger and run.has_succeeded(each)]
     if undos:  # A saga's work counts as undone in any case.
         start = min(run.index_after(each.issued_at.undo.block_after) for each in undos)
@@ -147,7 +148,7 @@ def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
             raise ResetRefused(Outcome.INVALID, f"there is no entry {from_step}; choose one from 1 to {run.end}")
         return max(int(from_step), 1), None
     named = [each for each in run.commands if each.name == from_step]
-    named = named or [each for each in run.steps if each.code != M.RUN and each.message.handler_name == from_step]
+    named = named or [each for each in run.steps if each.code in CALLS and each.message.handler_name == from_step]
     if not named:
         since = " since its last checkpoint" if run.row.checkpoints else ""
         steps = listed(run.steps, _NAMES_SHOWN_MAX) or "none"
@@ -213,6 +214,11 @@ def _cause_of_failure(run: RecordedRun) -> Entry | None:
     if cancellation is not None and (ending.code == lifecycle.CANCELLED.code or run.row.stop is not None or not raised):
         return cancellation
     return (raised or failures)[-1] if failures and run.row.output_index else None
+
+
+def _repeated(run: RecordedRun, cut: int, reopened: frozenset[Entry]) -> list[Entry]:
+    """Return the steps that run again. A kept event has been published, even if its receipt is missing."""
+    return [each for each in run.steps if each.index >= cut or (each in reopened and each.code != M.PUBLISH_EVENT)]
 
 
 def _reopened(run: RecordedRun, cut: int, chosen: Entry | None) -> Iterator[Entry]:

@@ -17,7 +17,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
-_WITH_EFFECT = CALLS | {M.RUN}
+_WITH_EFFECT = CALLS | {M.RUN, M.PUBLISH_EVENT}
 NAME_CHARACTERS_MAX = 100
 
 
@@ -51,6 +51,8 @@ class Entry:
         """What operators call a command; empty if it has no name."""
         if self.code in CALLS:
             return f"{self.message.service_name}/{self.message.handler_name}"
+        if self.code == M.PUBLISH_EVENT:
+            return str(self.message.event)
         return self.message.name if self.code in (M.RUN, M.SLEEP) else ""
 
     def __str__(self) -> str:
@@ -82,7 +84,7 @@ class RecordedRun:
                 self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
             self.entries.append(entry)
         self.steps = [each for each in self.commands if each.code in _WITH_EFFECT]
-        """The commands that act on the world: steps, calls and sends."""
+        """The commands that act on the world: steps, calls, sends and the publishing of events."""
         self.undos = [each for each in self.steps if each.issued_at.HasField("undo")]
         self.cancellation = next((each for each in self.entries if each.is_cancellation), None)
         """The first one."""
@@ -114,7 +116,7 @@ class RecordedRun:
 
     def has_succeeded(self, step: Entry) -> bool:
         result = self.result_of(step)
-        return step.code == M.ONE_WAY_CALL or (result is not None and not result.is_failure)
+        return step.code in (M.ONE_WAY_CALL, M.PUBLISH_EVENT) or (result is not None and not result.is_failure)
 
     def index_after(self, commands: int) -> int:
         """Return the index of the command that follows this many."""

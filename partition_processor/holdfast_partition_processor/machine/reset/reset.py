@@ -146,6 +146,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     streams.rewind_for_reset(context, new, {each.message.result_completion_id for each in _finished_steps(plan)})
     _await_results(context, new, plan)
     if row.awaits_events:
+        _give_back_events(context, plan)
         waits.register_copied(context, row, new)
 
     context.actions.append(StallChanged(new.row))  # Report the new run to the leader.
@@ -221,6 +222,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
         input_digest=row.input_digest,
         membership=None if row.status is Status.COMPLETED else row.membership,
+        origin=waits.origin_after_reset(context, row),
         resets=(*row.resets, record),
         updates=row.updates,
     )
@@ -275,6 +277,17 @@ def _cancel_dropped_calls(context: ApplyContext, plan: ResetPlan) -> None:
             context.send(c.Cancel(decode_invocation_id(callee)))
 
 
+def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
+    """Let the new run receive the events again that dropped waits had received and read."""
+    run = plan.run
+    withdrawn = {each.message.wait for each in run.commands if each.code == M.WITHDRAW_EVENT_WAIT}
+    for wait in run.commands[run.commands_before(plan.cut) :]:
+        if wait.code == M.AWAIT_EVENT and wait.message.result_completion_id not in withdrawn:
+            result = run.result_of(wait)
+            if result is not None and result.message.HasField("value"):
+                waits.give_back(context, run.row, wait.message, result.message.value.content, result.frame.appended_ms)
+
+
 def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:
     """Arrange for the reopened commands to get their results. The handler itself runs a step again."""
     run = plan.run
@@ -295,6 +308,8 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
                 context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink))
         elif command.code == M.SIGNAL_WORKFLOW:
             commands.take_signal_as_sent(context, new, command.message)
+        elif command.code == M.PUBLISH_EVENT:
+            waits.confirm_copied(context, new, command.message)
         elif command.code in _AWAITED_AGAIN:
             effect = commands.COMMAND_EFFECTS[command.code]
             assert effect is not None

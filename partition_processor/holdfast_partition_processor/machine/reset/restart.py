@@ -226,5 +226,7 @@ def _await_result(
                 call(context, new, called, command, resolved, is_repeated=context.format >= STABLE_REFERENCES_FORMAT)
         case pb.SignalWorkflowCommandMessage():
             take_signal_as_sent(context, new, command)
+        case pb.PublishEventCommandMessage():
+            waits.confirm_copied(context, new, command)
         case pb.AttachInvocationCommandMessage():
             attach(context, new, command)

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.gathering import ItemFailure, unpack_items, unpack_results
 
 DETAIL_CHARACTERS_MAX = 200
 LISTED_MAX = 5
@@ -24,12 +25,25 @@ def format_payload(value: bytes) -> str:
     """Return the value itself if it is short text, as JSON nearly always is, and otherwise its size."""
     if not value:
         return "(empty)"
+    if items := unpack_items(value):
+        return _format_batch([item.body for item in items])
+    if results := unpack_results(value):
+        return _format_batch(results)
     if len(value) > 4 * DETAIL_CHARACTERS_MAX:
         begin = _text(value[:DETAIL_CHARACTERS_MAX], cut=True)
         size = f"({len(value):,} bytes)"
         return size if begin is None else f"{size} {begin}"
     text = _text(value)
     return f"({len(value):,} bytes)" if text is None else text
+
+
+def _format_batch(values: Sequence[bytes | ItemFailure]) -> str:
+    """Show the first few items or results of a batch's run."""
+    shown = [
+        format_failure(each) if isinstance(each, ItemFailure) else _text(each) or f"({len(each):,} bytes)"
+        for each in values[:LISTED_MAX]
+    ]
+    return shortened(f"a batch of {len(values):,}: {', '.join(shown)}{', …' if len(values) > LISTED_MAX else ''}")
 
 
 def _text(value: bytes, *, cut: bool = False) -> str | None:
@@ -41,7 +55,7 @@ def _text(value: bytes, *, cut: bool = False) -> str | None:
     return text if all(character.isprintable() or character in "\n\r\t" for character in text) else None
 
 
-def format_failure(failure: Failure | pb.Failure) -> str:
+def format_failure(failure: Failure | ItemFailure | pb.Failure) -> str:
     return f"failed with {failure.code}: {failure.message}"
 
 

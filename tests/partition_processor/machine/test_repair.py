@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.gathering.repair import FORGOTTEN
 from holdfast_partition_processor.machine.repair import (
     ForgottenMessages,
     LostMessages,
@@ -17,8 +18,10 @@ from holdfast_partition_processor.machine.repair import (
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.gathering import GatherRule
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
-from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
+from holdfast_partition_processor.model.ids import gathering_id, partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -217,3 +220,48 @@ def test_a_recovered_cluster_neither_continues_the_old_archive_nor_reports_a_los
     assert (len(first.lost), first.uncounted) == (1, [])
     assert world.tables[0].get(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode()) is None
     assert world.repair().lost == []
+
+
+# ------------------------------------------------------------ gatherings
+
+CANCELLING = Flow(gather=GatherRule("greeter/greet", cancel_running=True))
+
+
+def gathered_call(world):
+    """Accept a call in another partition than its gathering's. Return its id and both partitions."""
+    home = partition_of_id(gathering_id(world.new_call(0).target, CANCELLING, ""), COUNT)
+    away = (home + 1) % COUNT
+    call = replace(world.new_call(away), flow=CANCELLING, journal_retention_ms=60_000)
+    world.apply(away, call)
+    return call.id, home, away
+
+
+def test_a_call_that_is_on_its_way_to_its_gathering_or_back_needs_no_repair():
+    for hops in (0, 1):
+        world = World()
+        call, home, away = gathered_call(world)
+        if hops:
+            world.ship(away, home)
+        world.repair()
+        assert world.row(call).status is Status.SCHEDULED
+
+
+def test_a_call_that_its_gathering_has_lost_is_ended():
+    world = World()
+    call, home, away = gathered_call(world)
+    world.ship(away, home)
+    world.lose(home, keep=0)
+    world.repair()
+    assert world.row(call).failure == FORGOTTEN
+
+
+@pytest.mark.parametrize("keep", [0, 1], ids=["the call", "its start"])
+def test_a_key_is_not_blocked_by_what_the_partition_of_its_run_has_lost(keep):
+    world = World()
+    call, home, away = gathered_call(world)
+    world.ship(away, home)
+    world.ship(home, away)
+    world.lose(away, keep=keep)
+    world.repair()
+    [(_, row)] = world.tables[home].scan(t.GATHERINGS, b"")
+    assert world.row(call).status is Status.INVOKED if keep else row.running is None

@@ -12,6 +12,7 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
 from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
@@ -167,7 +168,12 @@ bad_frames = st.builds(c.StoredFrame, st.sampled_from([int(code) for code in Mes
 frames = good_frames | bad_frames
 limits = st.none() | st.builds(Limit, st.none() | numbers, numbers, numbers, numbers)
 uses = st.builds(Use, st.sampled_from("ab"), st.builds(Limit, st.none() | small, small, small, small), limits, small)
-flows = st.none() | st.builds(Flow, st.lists(uses, max_size=2).map(tuple), numbers, texts, small | numbers)
+gather_rules = st.builds(GatherRule, st.just("s/h"), small | numbers, small | numbers, small, numbers, st.booleans())
+gathered_flows = st.builds(Flow, gather=gather_rules, is_batch=st.booleans())
+flows = (
+    st.none() | gathered_flows | st.builds(Flow, st.lists(uses, max_size=2).map(tuple), numbers, texts, small | numbers)
+)
+members = st.builds(Member, ids, small)
 limit_ids = st.sampled_from([limit_id("a"), limit_id("b")]) | bodies
 limit_names = st.sampled_from(["a", "s", "s/h", "*", "{}", "a:{}", "a:{input.x}", "{key}", "{", ""])
 named_limits = st.lists(st.tuples(limit_names, limits.filter(bool)), max_size=3).map(tuple)
@@ -219,6 +225,11 @@ message_commands = st.one_of(
     st.builds(c.WithdrawWait, topic_ids, receivers, sinks, st.none() | bodies, numbers),
     st.builds(c.CancelByEvent, ids, small, small, failures),
     st.builds(c.KeepHold, ids, ids, ids, numbers),
+    st.builds(
+        c.JoinGathering, ids, members, st.builds(Stamp, small, numbers, small), targets, flows.filter(bool), bodies
+    ),
+    st.builds(c.LeaveGathering, ids, members, st.none() | failures),
+    st.builds(c.GatheringVerdict, ids, small, st.sampled_from(Verdict), ids, bodies, st.none() | failures),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),

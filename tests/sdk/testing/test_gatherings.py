@@ -28,7 +28,7 @@ from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
-from tests.sdk.testing.step_tools import row_of, submit
+from tests.sdk.testing.step_tools import detail_of, row_of, submit
 from tests.waiting import until
 
 app = Service("app")
@@ -362,7 +362,9 @@ async def test_ending_a_run_fails_its_calls_and_no_later_one(ending: type) -> No
     async with Engine(SERVICES) as engine:
         handles = [await engine.send(double, number) for number in (99, 1, 2, 3)]
         await engine.settle()
-        submit(engine, ending, why(engine, handles[0]).leads_to)
+        run = why(engine, handles[0]).leads_to
+        assert detail_of(engine, run).journal[0].detail == "a batch of 3: 99, 1, 2"
+        submit(engine, ending, run)
         assert await outcomes(handles) == ["error 409"] * 3 + [6]
 
 

@@ -101,6 +101,7 @@ _WAIT = _any_of(
     r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
     r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
     rf"(?:id of the )?call of {_TARGET}",
+    r"its batch|the end of (?:its debounce|the call that it has cancelled)",
 )
 _CAUSE = _any_of(
     r"(?:this node knows no leader|the cluster is paused|it is scheduled to start|the limit |an operator pause).*",
@@ -115,6 +116,7 @@ _CAUSE = _any_of(
     r"there is no session with \S+ \(\S+\) yet, or the session is full",
     r"its steps can't start: ",
     r"its deadline is at .*",
+    r"it (?:is debounced|is an item of the batch|waits in a batch|waits for the end of).*",
     r"it was stopped, and its handler has not ended yet: ",
     rf"(?:it is a suspect after|(?:its handler|its step {_QUOTED}) is the likely cause of) .*",
     rf"its step {_QUOTED} (?:has no outcome yet|is retried after \d+ failures?(?:; it last {_FAILED})?)",

@@ -125,7 +125,7 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			depth,
 			icon: "suspended",
 			what: "waits for",
-			name: row.status === "pending" ? "a lock or permit" : "its start time",
+			name: row.status === "pending" ? "a lock or permit" : "its start",
 			start: Date.parse(row.created_at),
 			end: null,
 			argument: row.waiting_for

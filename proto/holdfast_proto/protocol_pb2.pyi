@@ -1713,6 +1713,7 @@ class UpdateRequest(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     HAS_SUCCEEDED_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
+    WITHDRAWS_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """the update's own invocation"""
     handler: _builtins.str
@@ -1722,6 +1723,8 @@ class UpdateRequest(_message.Message):
     """
     has_failed: _builtins.bool
     """it is rejected"""
+    withdraws: _builtins.bool
+    """this is no update: the earlier one with this id was killed, and is rejected unless it has begun"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1732,10 +1735,11 @@ class UpdateRequest(_message.Message):
         headers: _abc.Iterable[Global___Header] | None = ...,
         has_succeeded: _builtins.bool = ...,
         has_failed: _builtins.bool = ...,
+        withdraws: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id", "withdraws", b"withdraws"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import MARK, Codec, CodecFailed
 from holdfast.discovery import check_services, handlers_of
-from holdfast.handler import HandlerDefinition
+from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.interceptor import Interceptor
 from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto import endpoint_pb2 as ep
@@ -90,6 +90,11 @@ def replay(
     wrap the handler's function, for example in a debugger.
     """
     definition = _handler_of(services, interceptors, recording.invocation)
+    if definition.type is HandlerType.UPDATE:
+        call = recording.invocation
+        end: End = "ended" if call.status == admin_pb2.COMPLETED else "waits"
+        message = "it is an update, which runs in the journal of its workflow's run: replay that"
+        return Replayed(f"{call.service}/{call.key}/{call.handler}", call.id, end, message)
     if wrap is not None:
         definition = copy.copy(definition)
         definition.function = wrap(definition.function)

@@ -149,6 +149,12 @@ def test_agents_prints_the_added_cost_and_the_longest_wait() -> None:
     assert rows[-1]["value"] > 0
 
 
+def test_updates_compares_them_with_calls() -> None:
+    rows, _ = run_benchmark("updates --requests 20 --in-flight 4")
+    assert [row["what"].partition(": ")[2] for row in rows] == ["call", "update", "ratio"] * 2
+    assert all(row["value"] > 0 for row in rows)
+
+
 def test_streams_prints_latency_and_throughput() -> None:
     rows, _ = run_benchmark("streams --firsts 3 --items 2000")
     assert [row["what"] for row in rows] == ["first", "first", "many", "cpu of the node", "cpu of the app"]

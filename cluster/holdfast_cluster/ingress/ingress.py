@@ -478,7 +478,10 @@ class Ingress:
         if caller is not None:
             callee = callee.for_caller(caller)
         passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
-        return self._command(callee, passed, content_type, body, None, 0, self._new_id(_REPLACED_PARTITION_KEY))
+        start = self._command(callee, passed, content_type, body, None, 0, self._new_id(_REPLACED_PARTITION_KEY))
+        if start.reruns_failed:
+            raise bad_request(f"{START_HEADER} does not replace a run that has failed: send the run with rerun_failed")
+        return start
 
     def publish(self, request: PublishRequest, event: Event, caller: Caller) -> None:
         """Publish an event to all handlers that had subscribed before this request. Raises IngressError."""

@@ -157,7 +157,7 @@ class Updates:
         return self._current is None and self._is_open
 
     def complete(self, notification: pb.Notification) -> None:
-        self._arrived.append(notification)
+        raise AssertionError("updates are delivered to their queue")
 
     def fail(self, error: BaseException) -> None:
         for handling in self._handlings:
@@ -253,7 +253,7 @@ class Updates:
                 raise _Rejected(answer.failure)
         is_accepted = recorded is not None or request.has_succeeded
         if request.has_failed and not is_accepted:
-            raise _Rejected(pb.Failure(code=409, message="the update had failed before its run was reset"))
+            raise _Rejected(pb.Failure(code=409, message="the update was killed, or had failed before a reset"))
         try:
             update, (args, kwargs) = self._decode(signal)
         except TerminalError as error:

@@ -449,3 +449,15 @@ async def test_updates_keep_waiting_while_a_paused_run_is_reset_and_fail_when_it
         await engine.kill(started.id)
         assert await failure_of(killed.result()) == (409, "killed")
         assert "without answering this update (killed)" in (await failure_of(left.result()))[1]
+
+
+async def test_the_run_skips_an_update_that_was_killed_while_it_waited() -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        await engine.send(shop.run["k"])
+        begun, waiting = await engine.send(shop.buy["k"], "pot"), await engine.send(shop.buy["k"], "cup")
+        await engine.settle()
+        await engine.kill(begun.id)
+        await engine.kill(waiting.id)
+        assert await engine.call(shop.add["k"], "tea", timeout=None) == 2
+        assert shop.charged == ["pot"]

@@ -344,3 +344,35 @@ async def refresh_page(ctx: Context, page: str) -> None:
     assert_type(await ctx.call(measure, page), int)
     assert_type(await ctx.call(count_letters, page), int)
     assert_type(await ctx.call(shelve["poetry"], page), None)
+
+
+carts = Workflow("carts")
+
+
+@carts.main
+async def fill_cart(ctx: WorkflowContext, owner: str) -> int:
+    items: list[str] = []
+    assert_type(await ctx.handle_updates(items, until=lambda: len(items) > 2, timeout="1h"), bool)
+    return len(items)
+
+
+@carts.update
+def add_item(ctx: WorkflowContext, items: list[str], item: str) -> int:
+    items.append(item)
+    return len(items)
+
+
+@add_item.validator
+def check_item(items: list[str], item: str) -> None: ...
+
+
+@carts.update(private=True)
+async def remove_item(ctx: WorkflowContext, items: list[str], item: str) -> bool:
+    return item in items
+
+
+@bulk.handler
+async def change_cart(ctx: Context) -> None:
+    assert_type(await ctx.call(add_item["k"].or_start(fill_cart, "Ada"), "tea"), int)
+    assert_type(await ctx.call(remove_item["k"], "tea"), bool)
+    assert_type(await ctx.send_signal(fill_cart["k"], "coupon", 5), None)

@@ -147,6 +147,8 @@ def _notification(code: int, message: pb.Notification) -> FrameSummary:
             return FrameSummary("", f"awakeable {message.signal_id} completed: {outcome}")
         case "signal_id":
             return FrameSummary("", f"signal {message.signal_id}: {outcome}")
+        case "signal_name" if message.update.withdraws:
+            return FrameSummary("", f"update {encode_invocation_id(message.update.id)} was killed")
         case "signal_name" if message.HasField("update"):
             return FrameSummary(message.update.handler, f"update {encode_invocation_id(message.update.id)}: {outcome}")
         case "signal_name":

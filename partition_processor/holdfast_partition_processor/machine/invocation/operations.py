@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation import lifecycle, retention, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import lists, locks, state_expiry
 from holdfast_partition_processor.machine.objects.state_version import state_version
@@ -33,6 +33,8 @@ def apply_kill(context: ApplyContext, command: c.Kill) -> None:
     elif update.row.status is Status.COMPLETED:
         context.reply(command.request, Outcome.ALREADY_COMPLETED)
     else:
+        if update.row.is_waiting_update:
+            workflow_updates.withdraw(context, update)
         lifecycle.kill(context, update)
         context.reply(command.request, Outcome.DONE)
 

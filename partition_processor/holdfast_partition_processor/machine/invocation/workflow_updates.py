@@ -58,8 +58,8 @@ def accept(context: ApplyContext, command: c.Invoke) -> None:
     """Create a new update's invocation, and deliver it unless it is delayed."""
     if command.start is not None:
         start_if_absent(context, command.start)
-    if command.flow is not None:  # Limits count attempts, and it has none.
-        command = replace(command, flow=None)
+    if command.flow is not None or command.deployment:  # Both concern attempts, and it has none.
+        command = replace(command, flow=None, deployment="")
     lifecycle.create(context, command, Status.INBOXED)
     if command.execute_at_ms <= context.now_ms:
         update = load(context, command.id)
@@ -128,6 +128,15 @@ def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdat
     lifecycle.finish(context, update, value, failure)
 
 
+def withdraw(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Tell the run not to begin a waiting update that is being killed."""
+    run = load(context, workflow_id(update.row.target.service, update.row.target.key or ""))
+    assert run is not None, "the end of a run fails its updates"
+    signal = pb.Notification(signal_name=UPDATE_SIGNAL, update=pb.UpdateRequest(id=update.id, withdraws=True))
+    run.notify(context, _SIGNAL_KEY, MessageType.SIGNAL, signal.SerializeToString())
+    lifecycle.save_and_wake(context, run)
+
+
 def carry(context: ApplyContext, run: InvocationUpdate) -> list[pb.Notification]:
     """Return the updates that a checkpoint delivers again: those that wait, and those that a reset repeats."""
     if not (run.row.updates or run.row.resets):
@@ -140,7 +149,7 @@ def carry(context: ApplyContext, run: InvocationUpdate) -> list[pb.Notification]
         if code == MessageType.ANSWER_UPDATE:
             unanswered.pop(pb.AnswerUpdateCommandMessage.FromString(body).update_id, None)
         elif code == MessageType.SIGNAL and (signal := pb.Notification.FromString(body)).HasField("update"):
-            unanswered.pop(signal.update.id, None)  # An id is used again when its idempotency key has expired.
+            unanswered.pop(signal.update.id, None)  # It is withdrawn, or its expired idempotency key is used again.
             unanswered[signal.update.id] = signal
     wanted = set(waiting)
     return [signal for key, signal in unanswered.items() if key in wanted or signal.update.has_succeeded]

@@ -34,7 +34,7 @@ def _outcomes(run: RecordedRun) -> dict[Entry, bool]:
     for entry in run.entries:
         message = entry.message
         if entry.code == M.SIGNAL and message.HasField("update"):
-            if not (message.update.has_succeeded or message.update.has_failed):
+            if not (message.update.has_succeeded or message.update.has_failed or message.update.withdraws):
                 unanswered[message.update.id], outcomes[entry] = entry, False
         elif entry.code == M.ANSWER_UPDATE and message.update_id in unanswered:
             outcomes[unanswered.pop(message.update_id)] = message.HasField("value")

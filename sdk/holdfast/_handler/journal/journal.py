@@ -402,10 +402,10 @@ class Journal:
         self._create_signals().wait_for_name(name, waiter, self.delivered)
 
     def updates(self, waiter: Waiter) -> deque[pb.Notification]:
-        """Pass all further updates to ``waiter``, and return those that were delivered before."""
+        """Return the queue to which updates are delivered. ``waiter`` tells whether the run waits for one."""
         signals = self._create_signals()
-        signals.updates = waiter
-        return signals.early_updates
+        signals.update_waiter = waiter
+        return signals.updates
 
     def take_checkpoint(self, content: bytes) -> None:
         """Stop this attempt. The next one starts with ``content`` as its input and an otherwise empty journal."""

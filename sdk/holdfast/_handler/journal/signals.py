@@ -123,7 +123,7 @@ class _Source(msgspec.Struct, eq=False):
 class Signals:
     """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
-    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named", "early_updates", "updates")
+    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named", "update_waiter", "updates")
 
     def __init__(self, is_lazy: bool) -> None:
         self._is_lazy = is_lazy
@@ -131,23 +131,28 @@ class Signals:
         self._early_awakeables: dict[int, pb.Notification] = {}
         self._named: dict[str, NamedSignals] = {}
         self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
-        self.updates: Waiter | None = None
-        """Receives the signals that are updates, once the run has asked for them."""
-        self.early_updates: deque[pb.Notification] = deque()
+        self.updates: deque[pb.Notification] = deque()
+        """The signals that are updates, until the run takes them from here."""
+        self.update_waiter: Waiter | None = None
 
     def deliver(self, signal: pb.Notification) -> None:
         """Deliver a signal to its waiter, or buffer it."""
         if signal.HasField("update"):
-            if self.updates is None:
-                self.early_updates.append(signal)
-            else:
-                self.updates.complete(signal)
+            self._add_update(signal)
         elif not signal.HasField("signal_id"):
             self._of_name(signal.signal_name).add_signal(signal)
         elif (awakeable := self._awakeables.pop(signal.signal_id, None)) is not None:
             awakeable.complete(signal)
         else:
             self._early_awakeables.setdefault(signal.signal_id, signal)
+
+    def _add_update(self, signal: pb.Notification) -> None:
+        if not signal.update.withdraws:
+            self.updates.append(signal)
+            return
+        for waiting in self.updates:
+            if waiting.update.id == signal.update.id:
+                waiting.update.has_failed = True
 
     def wait_for_awakeable(self, index: int, waiter: Waiter) -> None:
         early = self._early_awakeables.pop(index, None)
@@ -175,13 +180,15 @@ class Signals:
                 yield waiter
         for named in self._asked.values():
             yield from named.awaited()
-        if self.updates is not None and self.updates.awaited:
-            yield self.updates
+        if self.update_waiter is not None and self.update_waiter.awaited:
+            yield self.update_waiter
 
     def awaited_ids(self) -> SignalIds:
         indexes = [index for index, waiter in self._awakeables.items() if waiter.awaited] if self._awakeables else ()
         names = tuple(name for name, named in self._asked.items() if named.awaited()) if self._asked else ()
-        return tuple(indexes), (*names, UPDATE_SIGNAL) if self.updates is not None and self.updates.awaited else names
+        if self.update_waiter is not None and self.update_waiter.awaited:
+            names = (*names, UPDATE_SIGNAL)
+        return tuple(indexes), names
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which named signals the handler has awaited or inspected since they arrived."""

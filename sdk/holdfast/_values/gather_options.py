@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping, Sequence
 from functools import reduce
-from operator import or_
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -83,6 +82,12 @@ def _element(hint: Any, requirement: str) -> Any:
 
 def _without_errors(hint: Any) -> Any:
     """Remove the errors from the type of an item's result, as in ``int | TerminalError``."""
-    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
-    values = [each for each in members if not (isinstance(each, type) and issubclass(each, TerminalError))]
-    return hint if len(values) == len(members) else reduce(or_, values) if values else NoneType
+    members: tuple[Any, ...] = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    values = [each for each in members if TerminalError not in getattr(each, "__mro__", ())]
+    if len(values) == len(members):
+        return hint
+    return reduce(_either, values) if values else NoneType
+
+
+def _either(one: Any, other: Any) -> Any:
+    return one | other

@@ -175,6 +175,17 @@ async def test_keys_that_differ_only_at_their_far_end_are_separate_and_a_missing
             await engine.send(index, "", "nowhere")
 
 
+async def test_a_run_that_would_wait_for_its_own_successor_is_told_so() -> None:
+    service = Service("recursive")
+
+    @service.handler(debounce="1s")
+    async def again(ctx: Context) -> None:
+        await ctx.call(again)
+
+    async with Engine([service]) as engine:
+        assert await outcome(await engine.send(again)) == "error 508"
+
+
 async def test_a_delayed_call_supersedes_only_when_its_delay_has_ended() -> None:
     async with Engine(SERVICES) as engine:
         delayed = await engine.options(delay="1m").send(index, "a", "delayed")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import batches
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import GatheringVerdict, JoinGathering, LeaveGathering
+from holdfast_partition_processor.model.command import Failure, GatheringVerdict, JoinGathering, LeaveGathering
 from holdfast_partition_processor.model.gathering import Member, Verdict
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.tables import Gathering, TimerKind
@@ -19,6 +19,7 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 REMEMBERED_MS = 60_000
 """How long an idle gathering remembers its latest call, to recognize an earlier one that is still on its way."""
+WAITS_FOR_ITSELF = Failure(508, "the call can start only when its caller, which waits for it, has ended; send instead")
 
 
 def apply_join(context: ApplyContext, command: JoinGathering) -> None:
@@ -65,6 +66,9 @@ def _add_item(context: ApplyContext, row: Gathering, command: JoinGathering) -> 
 
 
 def _supersede(context: ApplyContext, row: Gathering, command: JoinGathering) -> Gathering:
+    if row.running is not None and row.running.id == command.awaited_by:
+        context.send(GatheringVerdict(command.member.id, command.member.ticket, Verdict.END, failure=WAITS_FOR_ITSELF))
+        return row
     if _was_overtaken(context, row, command):
         _tell(context, command.member, Verdict.SUPERSEDE, row.latest.member.id)
         return row

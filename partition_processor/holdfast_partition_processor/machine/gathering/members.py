@@ -30,6 +30,7 @@ def join(context: ApplyContext, row: Invocation, input: bytes, stamp: Stamp | No
             call_seed=row.call_seed,
             journal_retention_ms=row.journal_retention_ms,
             deployment=row.deployment,
+            awaited_by=row.sinks[0].caller if row.sinks else b"",
         )
     )
     return replace(row, membership=Membership(gathering, now.number))

@@ -24,17 +24,17 @@ class ThreadWatches:
     """The open watches of one invoker. A watch is one request to an app to report the end of a step's threads.
 
     Each watch is a stream of its own, on the session of the attempt, because it may outlast the attempt. ``on_ended``
-    is called once for each watch, with its invocation and step.
+    is called once for each watch, with its invocation, its step, and whether the app could not be asked.
     """
 
-    def __init__(self, on_ended: Callable[[bytes, int], None]) -> None:
+    def __init__(self, on_ended: Callable[[bytes, int, bool], None]) -> None:
         self._on_ended = on_ended
         self._open: dict[_Watch, None] = {}
 
     def watch(self, session: Session | None, invocation_id: bytes, step: int) -> None:
         """Start a watch. It ends immediately if the app can't be asked."""
         if session is None or not session.peer.watches_threads or not session.has_capacity:
-            self._on_ended(invocation_id, step)
+            self._on_ended(invocation_id, step, True)
             return
         watch = _Watch(invocation_id, step, self._ended)
         self._open[watch] = None
@@ -48,7 +48,7 @@ class ThreadWatches:
 
     def _ended(self, watch: _Watch) -> None:
         del self._open[watch]
-        self._on_ended(watch.invocation_id, watch.step)
+        self._on_ended(watch.invocation_id, watch.step, not watch.is_answered)
 
 
 class DetachedStops:
@@ -109,6 +109,7 @@ class _Watch:
         self._stop_created_ms = stop_created_ms
         self.invocation_id = invocation_id
         self.step = step
+        self.is_answered = False
         self.stream: SessionStream
         self._on_ended = on_ended
 
@@ -119,6 +120,7 @@ class _Watch:
         stream.send(encode_frame(MessageType.WATCH_THREADS, request.SerializeToString()))
 
     def received(self, data: bytes) -> None:
+        self.is_answered = True
         self.stream.close()
         self._on_ended(self)
 

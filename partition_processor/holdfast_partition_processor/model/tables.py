@@ -456,7 +456,7 @@ class TimerKind(IntEnum):
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
     GATHERING = 20  # The id is a gathering's.
     DEADLINE = 13  # Stops an invocation that has not ended.
-    HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for detached steps.
+    HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for unwatched steps.
     EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.
     EXPIRE_EVENTS = 25  # The id starts with a topic's.
     EXPIRE_EVENT_RECORD = 26  # The id is a cursor's or a publication's.

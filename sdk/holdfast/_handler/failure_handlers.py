@@ -31,6 +31,14 @@ def check_failure_handlers(services: Mapping[str, ServiceBase]) -> None:
                 )
 
 
+def share_passed_headers(services: Mapping[str, ServiceBase]) -> None:
+    """Let a failure handler pass on the same headers as the handlers that name it."""
+    for service in services.values():
+        for handler in service.handlers.values():
+            if handler.passed_headers and (called := _failure_handler(services, service, handler)) is not None:
+                called.passed_headers = tuple(dict.fromkeys((*called.passed_headers, *handler.passed_headers)))
+
+
 def _failure_handler(
     services: Mapping[str, ServiceBase], service: ServiceBase, handler: HandlerDefinition
 ) -> HandlerDefinition | None:

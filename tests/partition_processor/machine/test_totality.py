@@ -286,7 +286,7 @@ commands = st.one_of(
     st.builds(c.ChangeLimit, limit_ids, small | numbers, limits, limits),
     st.builds(c.UpdateLimitRules, limit_rules),
     st.builds(c.WithdrawAttempt, ids, small, small),
-    st.builds(c.ReleasePermits, ids, numbers),
+    st.builds(c.ReleasePermits, ids, numbers, st.booleans()),
     st.builds(c.SetPartitionPaused, st.booleans(), small),
     st.builds(c.PutJob, jobs, bodies, small),
     st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small),

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Limit as Numbers
 from holdfast_partition_processor.model.flow import LimitRule
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from tests.sdk.testing.step_tools import detail_of, row_of
 from tests.waiting import until
 
@@ -64,10 +64,6 @@ SUSPENDED_ONLY = pytest.mark.parametrize("engine", ["always"], indirect=True)
 def submit(engine: Engine, command: c.Command) -> None:
     engine._driver.node._processor.submit(command)
     engine._driver.wake()
-
-
-def kill(engine: Engine, invocation_id: str) -> None:
-    submit(engine, c.Kill(decode_invocation_id(invocation_id)))
 
 
 def why(engine: Engine, invocation_id: str) -> Any:
@@ -162,7 +158,7 @@ async def test_the_permit_passes_on_however_the_holder_ends(engine: Engine, how:
     if how == "cancel":
         await engine.cancel(holder.id)
     elif how == "kill":
-        kill(engine, holder.id)
+        await engine.kill(holder.id)
     await engine.advance("2h")
     assert entered == ["next"]
     await assert_all_free(engine)
@@ -193,7 +189,7 @@ async def test_a_waiter_that_gives_up_leaves_the_queue(engine: Engine, how: str)
     if how == "cancel":
         await engine.cancel(waiter.id)
     elif how == "kill":
-        kill(engine, waiter.id)
+        await engine.kill(waiter.id)
     await engine.advance("2m")
     assert rows(engine, t.LIMIT_QUEUE) == []
     await engine.advance("3h")
@@ -288,7 +284,7 @@ async def test_the_permit_waits_for_a_thread_of_its_last_holder(engine: Engine, 
     waiter = await engine.send(lock, "next")
     await until(lambda: rows(engine, t.LIMIT_QUEUE))
     if how in ("kill", "call"):
-        kill(engine, holder.id)
+        await engine.kill(holder.id)
     elif how == "cancel":
         await engine.cancel(holder.id)
     else:
@@ -297,6 +293,20 @@ async def test_the_permit_waits_for_a_thread_of_its_last_holder(engine: Engine, 
     assert [each.id for each in rows(engine, t.LIMIT_HOLDERS)] == [decode_invocation_id(holder.id)]
     gate.may_end.set()
     await waiter.result()
+    await assert_all_free(engine)
+
+
+async def test_a_new_leader_gives_the_thread_of_a_killed_holder_a_minute(engine: Engine) -> None:
+    holder = await engine.send(in_thread, "kill")
+    await until(gate.began.is_set)
+    await engine.kill(holder.id)
+    await engine.crash("node")
+    gate.may_end.set()
+    await start(engine, lock, "next")
+    await engine.advance(55)
+    assert entered == []
+    await engine.advance(10)
+    assert entered == ["next"]
     await assert_all_free(engine)
 
 
@@ -501,3 +511,51 @@ async def test_holding_waits_for_the_upgrade_of_all_nodes(monkeypatch: pytest.Mo
         monkeypatch.undo()
         await sent.result()
     assert entered == ["early"]
+
+
+async def fails_while_broken(name: str) -> None:
+    if failures[0]:
+        raise TerminalError("broken")
+    entered.append(name)
+
+
+@pool.handler
+async def mended(ctx: Context, how: str) -> None:
+    await ctx.run(note, "before")
+    async with ctx.hold(LOCK, timeout=60 if how == "timeout" else None):
+        step = ctx.run(fails_while_broken, "inside")
+        if how != "left running":
+            await step
+    await step
+
+
+@pytest.mark.parametrize("how", ["failure", "left running", "timeout"])
+async def test_a_reset_takes_the_permit_again_before_it_repeats_work_of_the_block(engine: Engine, how: str) -> None:
+    failures[0] = 1
+    other = await start(engine, ends, "leaving") if how == "timeout" else None
+    failed = await start(engine, mended, how)
+    with pytest.raises(TerminalError):
+        await failed.result()
+    failures[0] = 0
+    other = other or await start(engine, ends, "leaving")
+    await engine.reset(failed.id)
+    await engine.advance(30)
+    assert entered == ["before"]
+    await engine.cancel(other.id)
+    await engine.settle()
+    assert entered == ["before", "inside"]
+
+
+async def test_a_paused_callee_keeps_its_callers_permit_through_a_reset(engine: Engine) -> None:
+    await start(engine, calling)
+    await start(engine, lock, "next")
+    await engine.advance("5m")
+    [callee] = [
+        encode_invocation_id(row.id) for row in rows(engine, t.INVOCATIONS) if row.target.handler == "slow_undo"
+    ]
+    await engine.pause(callee)
+    await engine.settle()
+    await engine.reset(callee)
+    await engine.advance("2h")
+    assert entered == ["callee", "next"]
+    await assert_all_free(engine)

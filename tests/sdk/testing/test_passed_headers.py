@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, DefinitionError, Service, TerminalError
+from holdfast import Context, DefinitionError, Event, Service, TerminalError
 from holdfast.testing import Engine
 from holdfast_cluster.ingress.payloads import InputHeaders
 from holdfast_proto.passed_headers import PASSED_HEADER
@@ -98,3 +98,26 @@ async def test_a_client_cannot_choose_the_headers() -> None:
 def test_a_choice_that_cannot_work_is_refused(names: Any) -> None:
     with pytest.raises(DefinitionError, match="pass_headers"):
         Service("front", pass_headers=names)
+
+
+async def test_subscribers_and_the_failure_handler_of_the_first_handler_pass_them_on() -> None:
+    first, others, happened = Service("first"), Service("others"), Event("happened", str)
+
+    @others.handler(on=happened)
+    async def subscriber(ctx: Context, name: str) -> None:
+        await ctx.call(leaf, name)
+
+    @others.handler
+    async def report(ctx: Context, error: TerminalError) -> None:
+        await ctx.call(leaf, "failure handler")
+
+    @first.handler(pass_headers=["x-user"], on_failure=report)
+    async def publish_and_fail(ctx: Context) -> None:
+        ctx.publish(happened["k"], "subscriber")
+        await ctx.sleep(1)
+        raise TerminalError("no")
+
+    async with Engine([first, others, back]) as engine:
+        await engine.send(publish_and_fail, headers=HEADERS)
+        await engine.advance("1m")
+    assert seen == {name: {"x-user": "ada"} for name in ("subscriber", "failure handler")}

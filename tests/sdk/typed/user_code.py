@@ -29,6 +29,7 @@ from holdfast import (
     Interceptor,
     InvocationInfo,
     Keyed,
+    Limit,
     ObjectContext,
     Proceed,
     Promise,
@@ -376,3 +377,13 @@ async def change_cart(ctx: Context) -> None:
     assert_type(await ctx.call(add_item["k"].or_start(fill_cart, "Ada"), "tea"), int)
     assert_type(await ctx.call(remove_item["k"], "tea"), bool)
     assert_type(await ctx.send_signal(fill_cart["k"], "coupon", 5), None)
+
+
+@bulk.handler(pass_headers=["x-tenant"])
+async def borrow(ctx: Context) -> None:
+    async with ctx.hold(Limit(2, "desks"), timeout="1h") as desk, ctx.hold("pens", one_of=["red", "blue"]) as pen:
+        assert_type(desk, int)
+        assert_type(pen, str)
+    assert_type(await ctx.call_by_name("shelves", "count", key="poetry", type=int), int)
+    assert_type(await ctx.options(deadline=5).call_by_name("bulk", "titles", type=list[str]), list[str])
+    assert_type(await ctx.send_by_name("bulk", "refresh_page", "home").invocation_id, str)

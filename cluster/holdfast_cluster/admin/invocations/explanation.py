@@ -388,7 +388,7 @@ def _left_permits(row: Invocation, storage: TableReader) -> Iterator[Cause]:
         for callee in left.hold.callees:
             yield Cause(f"{keeps} its call {encode_invocation_id(callee)}", row.completed_ms, leads_to=callee)
         if has_threads(storage, row.id, left):
-            remedy = "it passes on when the step's thread or process ends, or a minute after its app was lost"
+            remedy = "it passes on when the step's thread ends, or after a minute if its app can't be asked"
             yield Cause(f"{keeps} a step that may still run", row.completed_ms, remedy)
 
 

@@ -27,9 +27,11 @@ from holdfast_partition_processor.model.hold import Hold, LeftHold
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
+UNRECORDED_STEP_MS = 1_000
+"""For so long after a journal's last entry, a step may run whose command is not stored yet."""
 CALLERS_MAX = 1_000
 """How far `KeepHold` travels up a chain of calls. Ids are used again, so the chain could be a circle."""
 
@@ -98,8 +100,7 @@ def await_detached_steps(context: ApplyContext, update: InvocationUpdate) -> Non
     The app is asked to stop them, but it may not be connected."""
     row = update.row
     if (row.may_have_detached_steps or row.detached_until_ms) and retained_permits.has_open_step(context, update):
-        retained_permits.note_detached_steps(context, update.id)
-        context.set_timer(context.now_ms + DETACHED_STEP_MS, t.timer(TimerKind.HOLD, update.id))
+        retained_permits.note_unwatched_steps(context, update.id)
 
 
 def _calls(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[bytes, list[int], bool]]:
@@ -164,10 +165,27 @@ def apply_return_hold(context: ApplyContext, command: c.ReturnHold) -> None:
 
 
 def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> None:
-    """Handle the end of a step's threads."""
+    """Handle the end of a step's threads. If that is only assumed, the holds wait for a while longer."""
+    if command.is_unconfirmed and _may_run_under_hold(context, command):
+        retained_permits.note_unwatched_steps(context, command.id)
     retained_permits.apply_release_permits(context, command)
     for _, left in list(context.storage.scan(t.LEFT_HOLDS, command.id)):
         _pass_on_if_unused(context, command.id, left)
+
+
+def _may_run_under_hold(context: ApplyContext, command: c.ReleasePermits) -> bool:
+    if not retained_permits.has_threads(context.storage, command.id, command.step):
+        return False
+    update = load(context, command.id)
+    has_left_holds = any(True for _ in context.storage.scan(t.LEFT_HOLDS, command.id, limit=1))
+    if update is None or update.row.journal_purged:
+        return has_left_holds
+    if not (has_left_holds or update.row.is_under_holds):
+        return False
+    if command.step != ALL_STEPS or retained_permits.has_open_step(context, update):
+        return True
+    last = context.storage.get(t.JOURNAL, update.sub, t.number_key(update.length - 1))
+    return last is None or update.row.completed_ms - last.appended_ms < UNRECORDED_STEP_MS
 
 
 def _pass_on_if_unused(context: ApplyContext, invocation_id: bytes, left: LeftHold) -> None:
@@ -190,4 +208,5 @@ def _key(hold: Hold) -> bytes:
 def has_threads(storage: t.TableReader, invocation_id: bytes, left: LeftHold) -> bool:
     """Return whether a step that began under the hold may still run."""
     running = retained_permits.running_steps(storage, invocation_id)
-    return any(left.has_ended or step == ALL_STEPS or step in left.hold.steps for step in running)
+    covered = {ALL_STEPS, retained_permits.UNWATCHED_STEPS, *left.hold.steps}
+    return any(left.has_ended or step in covered for step in running)

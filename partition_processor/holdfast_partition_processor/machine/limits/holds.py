@@ -28,6 +28,7 @@ from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import hold_release, retained_permits, step_permits
+from holdfast_partition_processor.machine.limits.recorded_holds import open_blocks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitWaited
@@ -38,7 +39,7 @@ from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 from holdfast_proto.quantity import format_duration
 
@@ -80,7 +81,7 @@ def next_ticket(context: ApplyContext) -> int:
 def repeated_request(context: ApplyContext, update: InvocationUpdate, hold: Hold) -> c.TakeLimit:
     """Return the request of a hold whose command is in the journal. Its numbers replace no newer ones."""
     declared = NO_LIMIT
-    for _, message in _acquisitions(context.storage, update.sub):
+    for _, message in open_blocks(context.storage, update.sub):
         if message.result_completion_id == hold.number:
             with suppress(msgspec.DecodeError, BadFlow):  # A log may hold any text.
                 declared = msgspec.json.decode(message.limit, type=DeclaredLimit).limit()
@@ -164,9 +165,9 @@ def release(context: ApplyContext, update: InvocationUpdate, message: pb.Release
 
 
 def on_timer(context: ApplyContext, invocation_id: bytes, number: int) -> None:
-    """Handle the timeout of a wait or, without a ``number``, the end of the time for detached steps."""
+    """Handle the timeout of a wait or, without a ``number``, the end of the time for unwatched steps."""
     if not number:
-        hold_release.apply_release_permits(context, c.ReleasePermits(invocation_id, retained_permits.DETACHED_STEPS))
+        hold_release.apply_release_permits(context, c.ReleasePermits(invocation_id, retained_permits.UNWATCHED_STEPS))
         return
     update = load(context, invocation_id)
     hold = None if update is None else _hold_of(update, number)
@@ -188,28 +189,6 @@ def apply_lend_hold(context: ApplyContext, command: c.LendHold) -> None:
     elif not any((each.lender, each.ticket) == (command.lender, command.ticket) for each in update.row.holds):
         update.row = replace(update.row, holds=(*update.row.holds, borrowed))
         update.save(context, update.row.status)
-
-
-def first_unreleased(storage: t.TableReader, sub: bytes, keep_through: int) -> tuple[int, str] | None:
-    """Return the entry and the limit of the first block that is still open after ``keep_through``, or None.
-
-    A new run with these entries would go on inside the block, without its permit."""
-    return next(((index, message.name) for index, message in _acquisitions(storage, sub, keep_through)), None)
-
-
-def _acquisitions(
-    storage: t.TableReader, sub: bytes, keep_through: int | None = None
-) -> Iterable[tuple[int, pb.AcquirePermitCommandMessage]]:
-    """Return the AcquirePermit commands of a journal that have no ReleasePermit, each with its entry's index."""
-    unreleased: dict[int, tuple[int, pb.AcquirePermitCommandMessage]] = {}
-    for index, frame in storage.scan(t.JOURNAL, sub, t.number_key(1), keep_through):
-        code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]
-        if code == MessageType.ACQUIRE_PERMIT:
-            message = pb.AcquirePermitCommandMessage.FromString(body)
-            unreleased[message.result_completion_id] = int.from_bytes(index, "big"), message
-        elif code == MessageType.RELEASE_PERMIT:
-            unreleased.pop(pb.ReleasePermitCommandMessage.FromString(body).acquisition, None)
-    return unreleased.values()
 
 
 def _hold_of(update: InvocationUpdate, number: int) -> Hold | None:

@@ -22,12 +22,12 @@ from holdfast_partition_processor.model.action import PermitsRetained
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 STEP_BYTES = 4
-DETACHED_STEPS = (1 << 8 * STEP_BYTES) - 1
-"""In place of a step's completion id: the detached steps of an invocation that has ended. A timer releases these."""
+UNWATCHED_STEPS = (1 << 8 * STEP_BYTES) - 1
+"""In place of a step's completion id: steps under holds that no app can be asked about. A timer releases these."""
 
 
 def retain(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
@@ -70,19 +70,29 @@ def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> N
 def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
     """Return the commands that release everything retained in a partition."""
     return [
-        c.ReleasePermits(key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"))
+        c.ReleasePermits(key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"), True)
         for key, retained in storage.scan(t.RETAINED_PERMITS, b"")
         for _ in retained
-        if key != _key(key[:INVOCATION_ID_BYTES], DETACHED_STEPS)
+        if key != _key(key[:INVOCATION_ID_BYTES], UNWATCHED_STEPS)
     ]
 
 
-def note_detached_steps(context: ApplyContext, invocation_id: bytes) -> None:
-    context.storage.put(t.RETAINED_PERMITS, b"", _key(invocation_id, DETACHED_STEPS), ((),))
+def note_unwatched_steps(context: ApplyContext, invocation_id: bytes) -> None:
+    """Let the invocation's steps count as running for as long as an app lets a step run without an attempt."""
+    key, due_ms = _key(invocation_id, UNWATCHED_STEPS), context.now_ms + DETACHED_STEP_MS
+    timer = t.timer(t.TimerKind.HOLD, invocation_id)
+    if context.storage.get(t.TIMERS, b"", t.timer_key(t.clamp_time(due_ms), timer)) is None:
+        earlier = context.storage.get(t.RETAINED_PERMITS, b"", key) or ()
+        context.storage.put(t.RETAINED_PERMITS, b"", key, (*earlier, ()))
+        context.set_timer(due_ms, timer)
+
+
+def has_threads(storage: t.TableReader, invocation_id: bytes, step: int) -> bool:
+    return 0 <= step < UNWATCHED_STEPS and storage.get(t.RETAINED_PERMITS, b"", _key(invocation_id, step)) is not None
 
 
 def running_steps(storage: t.TableReader, invocation_id: bytes) -> Iterator[int]:
-    """Yield the steps of the invocation that may run without an attempt, including ALL_STEPS and DETACHED_STEPS."""
+    """Yield the steps of the invocation that may run without an attempt, including ALL_STEPS and UNWATCHED_STEPS."""
     for key, _ in storage.scan(t.RETAINED_PERMITS, b"", invocation_id):
         if not key.startswith(invocation_id):
             return

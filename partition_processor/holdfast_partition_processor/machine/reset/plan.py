@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.machine.invocation import failure_handler, lifecycle
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
-from holdfast_partition_processor.machine.limits import holds
+from holdfast_partition_processor.machine.limits import holds, recorded_holds
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
@@ -78,7 +78,7 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     _check_row(row)
     run = read_run(storage, row)
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
-    if (held := holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
+    if (held := recorded_holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
         what = f"entry {held[0]} took a permit of the limit {held[1]}, which a new run does not have"
         raise ResetRefused(Outcome.CONFLICT, f"{what}; reset it from that entry or an earlier one")
     check_keeps_nothing_undone(run, cut)
@@ -185,7 +185,7 @@ def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
     else:
         cut = run.reaction if cause is run.cancellation else min(cause.index, run.end)
     while True:
-        held = holds.first_unreleased(storage, t.sortable_id(run.row.id), cut - 1)
+        held = recorded_holds.first_unreleased(storage, t.sortable_id(run.row.id), cut - 1)
         start = min([cut if held is None else held[0], *map(run.start_of_undone, run.undos_dropped_at(cut))])
         if start == cut:
             return cut
@@ -200,7 +200,7 @@ def _cause_of_failure(run: RecordedRun) -> Entry | None:
         for each in run.entries[: run.end - 1]
         if each.is_failure
         and (command := run.command_of.get(each.message.completion_id)) is not None
-        and command.code in _RETRIED
+        and (command.code in _RETRIED or _is_refused_permit(command, each))
         and not (command.code == M.CALL and run.callee_of(command) in cancelled)
     ]
     failures = [each for each, _ in failed if cancellation is None or each.index < cancellation.index]
@@ -219,6 +219,10 @@ def _cause_of_failure(run: RecordedRun) -> Entry | None:
 def _repeated(run: RecordedRun, cut: int, reopened: frozenset[Entry]) -> list[Entry]:
     """Return the steps that run again. A kept event has been published, even if its receipt is missing."""
     return [each for each in run.steps if each.index >= cut or (each in reopened and each.code != M.PUBLISH_EVENT)]
+
+
+def _is_refused_permit(command: Entry, result: Entry) -> bool:
+    return command.code == M.ACQUIRE_PERMIT and result.message.failure.code != holds.WITHDRAWN.code
 
 
 def _reopened(run: RecordedRun, cut: int, chosen: Entry | None) -> Iterator[Entry]:

@@ -124,7 +124,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
         renews=plan.renews,
         key=key,
     )
-    storage.put_invocation(old.sub, _new_row(context, row, record, deployment))
+    storage.put_invocation(old.sub, replace(_new_row(context, row, record, deployment), holds=old.row.holds))
     new = load(context, row.id)
     assert new is not None, "its row was just stored"
     add_to_index(context, new.row)
@@ -166,8 +166,7 @@ def _end_old_run(context: ApplyContext, old: InvocationUpdate) -> None:
     if row.status is Status.PAUSED:
         if row.is_under_holds:
             hold_release.await_detached_steps(context, old)
-        if row.holds:
-            hold_release.end_all(context, old)
+            hold_release.end_all(context, old, keeps_borrowed=True)
         if row.awaits_events:
             waits.withdraw_all(context, old)
         if row.may_have_detached_steps:
@@ -191,6 +190,7 @@ def _end_old_run(context: ApplyContext, old: InvocationUpdate) -> None:
 
 
 def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: str) -> Invocation:
+    held = row.flow.held if row.flow is not None and row.status is Status.PAUSED else ()  # Its caller still waits.
     is_delayed = not row.has_started and row.execute_at_ms > context.now_ms
     new = Invocation(
         id=row.id,
@@ -219,7 +219,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         attributes=row.attributes,
         logged=row.logged,
         stream=row.stream,
-        flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
+        flow=None if row.flow is None else replace(row.flow, held=held, expires_ms=0),
         input_digest=row.input_digest,
         membership=None if row.status is Status.COMPLETED else row.membership,
         origin=waits.origin_after_reset(context, row),

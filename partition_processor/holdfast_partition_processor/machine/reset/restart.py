@@ -33,7 +33,7 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep, take_signal_as_sent
 from holdfast_partition_processor.machine.journal.notification import completion_key, signal_key
-from holdfast_partition_processor.machine.limits import holds
+from holdfast_partition_processor.machine.limits import recorded_holds
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -112,7 +112,7 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
     if deleted is not None:
         what = f"entry {deleted} read items that have been removed from their list since"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
-    if (unreleased := holds.first_unreleased(context.storage, old.sub, command.keep_through)) is not None:
+    if (unreleased := recorded_holds.first_unreleased(context.storage, old.sub, command.keep_through)) is not None:
         what = f"entry {unreleased[0]} took a permit of the limit {unreleased[1]}, which was released since"
         return Outcome.INVALID, f"keep_through is {command.keep_through}, but {what}; choose an earlier entry"
     same_key = command.new_id[:PARTITION_KEY_BYTES] == row.id[:PARTITION_KEY_BYTES]

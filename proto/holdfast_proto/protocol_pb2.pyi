@@ -1714,6 +1714,7 @@ class UpdateRequest(_message.Message):
     HAS_SUCCEEDED_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     WITHDRAWS_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """the update's own invocation"""
     handler: _builtins.str
@@ -1725,6 +1726,8 @@ class UpdateRequest(_message.Message):
     """it is rejected"""
     withdraws: _builtins.bool
     """this is no update: the earlier one with this id was killed, and is rejected unless it has begun"""
+    run: _builtins.int
+    """tells apart the updates that have had this id, since an idempotency key can be used again"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1736,10 +1739,11 @@ class UpdateRequest(_message.Message):
         has_succeeded: _builtins.bool = ...,
         has_failed: _builtins.bool = ...,
         withdraws: _builtins.bool = ...,
+        run: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id", "withdraws", b"withdraws"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id", "run", b"run", "withdraws", b"withdraws"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

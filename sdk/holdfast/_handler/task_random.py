@@ -17,7 +17,7 @@ from typing import Any
 
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.tasks import DurableTask
+from holdfast._handler.runners.tasks import DurableTask, NamedTask
 
 MARKER = "random values of task "
 AWAKEABLE_INDEXES = range(2**31, 2**32)
@@ -34,12 +34,12 @@ class TaskGenerators:
         self._unclaimed: dict[str, None] = {}  # Markers that replay has passed and no task has taken, oldest first.
         self._awakeables: set[int] = set()
 
-    def random(self, task: DurableTask[Any]) -> Random | None:
+    def random(self, task: DurableTask[Any] | NamedTask) -> Random | None:
         """Return a new generator for the task, or None if it shares that of the main task."""
         seed = self._seed_of(task)
         return Random(seed) if seed else None
 
-    def awakeable_index(self, task: DurableTask[Any], reset: int) -> int | None:
+    def awakeable_index(self, task: DurableTask[Any] | NamedTask, reset: int) -> int | None:
         """Return an unused index for the task's next awakeable, or None if it shares the main task's counter.
 
         ``reset`` is the number of the reset that applies; see `resets`."""
@@ -55,7 +55,7 @@ class TaskGenerators:
                 return index
         return None
 
-    def _seed_of(self, task: DurableTask[Any]) -> str:
+    def _seed_of(self, task: DurableTask[Any] | NamedTask) -> str:
         if task.seed is None:
             marker = self._marker(f"{MARKER}{task.path:x}")
             if marker is None:

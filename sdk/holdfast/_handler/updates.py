@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextvars import Context as Variables
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -31,7 +31,9 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.newer_fields import ForeignValue, check_fields
 from holdfast._handler.runners.async_runner import AsyncRunner, GuardedFuture
+from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture, Runner
+from holdfast._handler.runners.tasks import NAMED_TASK, NamedTask
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.codec import CODED_HEADER
@@ -234,10 +236,13 @@ class Updates:
             call = msgspec.structs.replace(self._invocation, handler=update.name, id=own, _headers=headers_of(request))
             is_async = self._run.is_async
             function = Interception(update, call, args, kwargs).around(self._context, function, is_async)
+        named = NamedTask.of(f"update {request.id.hex()} {request.run}")
         self._current = request
         if is_async:
-            self._task = asyncio.get_running_loop().create_task(self._apply_async(update, request, function))
+            loop = cast("InvocationLoop", asyncio.get_running_loop())
+            self._task = loop.start_named(self._apply_async(update, request, function), named)
         else:
+            NAMED_TASK.set(named)
             self._apply(update, request, function)
 
     def _accept(self, signal: pb.Notification, variables: Any) -> tuple[HandlerDefinition, Arguments]:

@@ -461,3 +461,33 @@ async def test_the_run_skips_an_update_that_was_killed_while_it_waited() -> None
         await engine.kill(waiting.id)
         assert await engine.call(shop.add["k"], "tea", timeout=None) == 2
         assert shop.charged == ["pot"]
+
+
+@pytest.mark.parametrize("kind", ["async", "def", "def main"])
+async def test_the_references_of_an_update_do_not_depend_on_other_updates(kind: str) -> None:
+    """After a reset or a restore other updates may be missing, and a provider must still recognize this one's work."""
+    seen: dict[str, set[tuple[str, ...]]] = {}
+    bank = Service("bank")
+
+    @bank.handler
+    async def transfer(ctx: Context, item: str, reference: str, awakeable: str) -> None:
+        seen.setdefault(item, set()).add((reference, awakeable, ctx.id))
+
+    def pay(ctx: WorkflowContext, cart: Cart, item: str) -> None:
+        ctx.send(transfer, item, str(ctx.uuid()), ctx.awakeable(bool).id)
+
+    async def pay_async(ctx: WorkflowContext, cart: Cart, item: str) -> None:
+        pay(ctx, cart, item)
+
+    for items in ("abc", "cb"):
+        shop = Shop(until_closed_blocking if kind == "def main" else until_closed)
+        update = shop.workflow.update(name="pay")(pay_async if kind == "async" else pay)
+        async with Engine([shop.workflow, bank]) as engine:
+            await engine.send(shop.run["k"])
+            for item in items:
+                await engine.call(update["k"], item, idempotency_key=item)
+            await engine.advance("2d")
+            await engine.call(update["k"], "the key has expired", idempotency_key="b")
+            await engine.settle()
+    assert [len(references) for references in seen.values()] == [1, 1, 1, 1]
+    assert len({each for references in seen.values() for reference in references for each in reference}) == 12

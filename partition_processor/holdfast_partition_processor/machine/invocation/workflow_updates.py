@@ -98,7 +98,9 @@ def _signal_of(context: ApplyContext, update: InvocationUpdate) -> bytes:
     assert frame is not None, "an invocation that has not ended has its input"
     entry = pb.InputCommandMessage.FromString(frame.raw[HEADER_BYTES:])
     headers = [header for header in entry.headers if header.key != START_HEADER]
-    request = pb.UpdateRequest(id=update.id, handler=update.row.target.handler, headers=headers)
+    request = pb.UpdateRequest(
+        id=update.id, handler=update.row.target.handler, headers=headers, run=update.row.call_seed
+    )
     return pb.Notification(signal_name=UPDATE_SIGNAL, value=entry.value, update=request).SerializeToString()
 
 

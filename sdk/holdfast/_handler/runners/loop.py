@@ -31,7 +31,7 @@ from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.abandoned_generators import report_abandoned
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.runner import SignalFuture
-from holdfast._handler.runners.tasks import DurableTask, TaskCoroutine
+from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
@@ -75,21 +75,18 @@ class BusyLoop(Exception):
 logger = SdkLogger()
 
 
-def current_durable_task() -> DurableTask[Any] | None:
-    """Return the handler's task that is running; None in a callback, a step or a ``def`` handler."""
+def current_durable_task() -> DurableTask[Any] | NamedTask | None:
+    """Return the handler's task that is running; `NAMED_TASK` in a callback, a step or a ``def`` handler."""
     loop = running_loop()
-    if type(loop) is not InvocationLoop:
-        return None
-    task = asyncio.current_task(loop)
-    return task if isinstance(task, DurableTask) else None
+    task = asyncio.current_task(loop) if type(loop) is InvocationLoop else None
+    return task if isinstance(task, DurableTask) else NAMED_TASK.get()
 
 
 def current_task_path() -> int:
     """Return the `DurableTask.path` of the running task, or that of the main task if there is none."""
     loop = running_loop()
-    if type(loop) is not InvocationLoop or not loop.has_created_tasks:
-        return 0
-    return getattr(asyncio.current_task(loop), "path", 0)
+    task = current_durable_task() if type(loop) is InvocationLoop and loop.has_created_tasks else NAMED_TASK.get()
+    return 0 if task is None else task.path
 
 
 class _Handle(msgspec.Struct, eq=False):
@@ -139,6 +136,14 @@ class InvocationLoop(CustomLoop):
         # The hash is the same on replay, differs between invocations, and is never 0, which means unassigned.
         task.number = self.invocation.random_seed | 1
         self._main, self._tasks[task] = task, context
+        return task
+
+    def start_named(self, coroutine: Coroutine[Any, Any, T], named: NamedTask) -> asyncio.Task[T]:
+        """Create a task with the references of ``named``. It leaves the paths of the main task's children alone."""
+        main = cast("DurableTask[Any]", self._main)
+        children = main.children
+        task = cast("DurableTask[T]", self.create_task(coroutine))
+        task.path, task.seed, main.children = named.path, named.seed, children
         return task
 
     def live_tasks(self) -> dict[int, DurableTask[Any]]:

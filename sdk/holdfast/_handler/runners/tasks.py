@@ -16,6 +16,8 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from hashlib import blake2b
 from random import Random
 from types import TracebackType
 from typing import Any, TypeVar, cast
@@ -102,6 +104,25 @@ class TaskCoroutine(msgspec.Struct, eq=False):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.coroutine, name)  # asyncio reads the name and the frame for a task's repr.
+
+
+class NamedTask(msgspec.Struct, eq=False):
+    """Work whose references follow from its name, not from its place among the tasks: an update, which may be missing
+    or come in another order when work is repeated. The fields are those of `DurableTask`."""
+
+    path: int
+    seed: str | None
+    random: Random | None = None
+    awakeable_draws: int = 0
+
+    @staticmethod
+    def of(name: str) -> NamedTask:
+        digest = blake2b(name.encode(), digest_size=_PATH_HASH_BITS // 8).digest()
+        return NamedTask(1 << _PATH_HASH_BITS | int.from_bytes(digest, "big"), name)
+
+
+NAMED_TASK: ContextVar[NamedTask | None] = ContextVar("holdfast_named_task", default=None)
+"""Stands in for the current task in code that runs outside of any, such as an update that is a plain ``def``."""
 
 
 class DurableTask(asyncio.Task[T]):

@@ -38,7 +38,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast.codec import CODED_HEADER
 from holdfast.context import Context
-from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError, text_of
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
@@ -280,7 +280,7 @@ class Updates:
         try:
             args, kwargs = update.parameters.decode(body)
         except Exception as error:  # noqa: BLE001 - a user's type may raise anything, and the caller gets it
-            raise TerminalError(f"input of {update.path} is not valid: {wire.text_of(error)}", code=400) from None
+            raise TerminalError(f"input of {update.path} is not valid: {text_of(error)}", code=400) from None
         if fields := self._invocation.newer_fields:
             check_fields(fields, body, update.parameters.as_body(args, kwargs))
         return update, (args, kwargs)
@@ -295,7 +295,7 @@ class Updates:
         except NotDurable:
             raise
         except Exception as error:  # noqa: BLE001 - the caller gets it
-            message = wire.text_of(error) if type(error) is ValueError else wire.format_error(error)
+            message = text_of(error) if type(error) is ValueError else wire.format_error(error)
             raise _Rejected(wire.to_failure(TerminalError(message, code=400))) from None
         finally:
             self._journal.enter()

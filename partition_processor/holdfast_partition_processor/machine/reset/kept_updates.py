@@ -22,7 +22,8 @@ def frames_of(run: RecordedRun, kept: Iterable[Entry]) -> Iterator[Frame]:
         if entry not in outcomes:
             yield entry.frame
             continue
-        signal = pb.Notification.FromString(entry.body)
+        signal = pb.Notification()
+        signal.CopyFrom(entry.message)
         signal.update.has_succeeded, signal.update.has_failed = outcomes[entry], not outcomes[entry]
         yield Frame(encode_frame(M.SIGNAL, signal.SerializeToString()), entry.frame.appended_ms)
 

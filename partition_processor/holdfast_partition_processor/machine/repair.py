@@ -26,6 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
+from holdfast_partition_processor.machine.events import repair as event_repair
 from holdfast_partition_processor.machine.gathering import repair as gathering_repair
 from holdfast_partition_processor.machine.limits.hold_repair import DisplacedHolder, repair_holds
 from holdfast_partition_processor.machine.state_machine import StateMachine
@@ -90,12 +91,15 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     ]
     unknown_deployments, unknown_services, schedules = Counter[str](), Counter[str](), list[str]()
     of_gatherings = list(gathering_repair.repairs(partitions, list(_undelivered(partitions))))
+    of_events = list(event_repair.repairs(partitions, _undelivered(partitions), index, now_ms))
     holds = repair_holds(partitions, index, now_ms)
     displaced = {each.id: each for each in holds.displaced}
     paused: list[DisplacedHolder] = []
     for number, storage in enumerate(partitions):
         commands: list[c.Command] = []
-        commands += [each for each in of_gatherings if partition_of_id(each.id, len(partitions)) == number]
+        commands += [
+            each for each in (*of_gatherings, *of_events) if partition_of_id(each.id, len(partitions)) == number
+        ]
         for _, row in storage.scan(t.INVOCATIONS, b""):
             if row.status is Status.COMPLETED:
                 continue

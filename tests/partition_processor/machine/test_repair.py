@@ -18,10 +18,11 @@ from holdfast_partition_processor.machine.repair import (
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import GatherRule
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
-from holdfast_partition_processor.model.ids import gathering_id, partition_of_id, schedule_id
+from holdfast_partition_processor.model.ids import gathering_id, partition_of_id, schedule_id, topic_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
@@ -265,3 +266,38 @@ def test_a_key_is_not_blocked_by_what_the_partition_of_its_run_has_lost(keep):
     world.repair()
     [(_, row)] = world.tables[home].scan(t.GATHERINGS, b"")
     assert world.row(call).status is Status.INVOKED if keep else row.running is None
+
+
+# ------------------------------------------------------------ events
+
+
+@pytest.mark.parametrize("lost", ["the wait", "the delivery", "the invocation", "nothing"])
+def test_a_wait_and_its_topic_agree_again(lost):
+    world, topic = World(), topic_id("paid", "k")
+    there = partition_of_id(topic, COUNT)
+    here = (there + 1) % COUNT
+    call, wait = world.new_call(here), pb.AwaitEventCommandMessage(event="paid", key="k", result_completion_id=1)
+    resolved = c.ResolvedCall(call.target, event=c.ResolvedEvent())
+    event = c.PublishEvent(topic, "paid", "k", bytes(16), b"7", b"", (), Audience(), 60_000, may_repeat=False)
+    world.apply(here, call)
+    world.apply(
+        here, c.Effects(call.id, 1, (c.StoredFrame(MessageType.AWAIT_EVENT, wait.SerializeToString(), resolved),))
+    )
+    world.ship(here, there)
+    before_delivery = len(world.logs[here])
+    if lost == "the wait":
+        world.lose(there, keep=0)
+    elif lost == "the delivery":
+        world.apply(there, event)
+        world.ship(there, here)
+        world.lose(here, keep=before_delivery)
+    elif lost == "the invocation":
+        world.lose(here, keep=0)
+
+    world.repair()
+    assert len(list(world.tables[there].scan(t.EVENT_WAITS, topic))) == (lost in ("the wait", "nothing"))
+    if lost != "the delivery":
+        world.apply(there, event)
+    world.ship(there, here)
+    journal = [frame.raw for _, frame in world.tables[here].scan(t.JOURNAL, t.sortable_id(call.id))]
+    assert [raw[-1:] for raw in journal[2:]] == ([] if lost == "the invocation" else [b"7"])

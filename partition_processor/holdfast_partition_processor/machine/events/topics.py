@@ -172,8 +172,12 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         return
     # A message can't arrive before it was sent, so the difference is the least by which this clock is behind.
     wait = replace(command, since_ms=command.since_ms - max(command.sent_ms - context.now_ms, 0))
+    if (known := context.storage.get(t.EVENT_WAITS, wait.id, _sub(wait))) is not None:  # As after a recovery.
+        _delete_wait(context, known)
     topic = _topic(context, wait.id)
-    if (missed := _missed(context, topic, wait)) is not None:
+    if (taken := _taken_by(context, wait)) is not None:
+        context.respond(wait.sink, taken.value, None)
+    elif (missed := _missed(context, topic, wait)) is not None:
         if not wait.cancels:
             cursor = _cursor(context, wait)
             _put_cursor(context, wait, cursor, replace(cursor, position=missed.position), missed.expires_ms)
@@ -185,7 +189,7 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         _time_out(context, wait)
     elif topic.waits >= events.WAITS_MAX:
         _fail(context, wait, events.TOO_MANY, f"was refused: {events.WAITS_MAX:,} others wait, which is the limit")
-    elif context.storage.get(t.EVENT_WAITS, wait.id, _sub(wait)) is None:
+    else:
         context.storage.put(t.EVENT_WAITS, wait.id, _sub(wait), wait)
         _save(context, wait.id, replace(topic, waits=topic.waits + 1))
         if wait.until_ms:
@@ -237,9 +241,7 @@ def _next_event(context: ApplyContext, wait: c.AwaitEvent) -> tuple[int, KeptEve
     """Return the oldest event that the wait may take. An expired one may have outlived the cursor that has read it."""
     cursor = _cursor(context, wait)
     for position in cursor.returned:
-        key = position_key(position)
-        copy = context.storage.get(t.EVENTS_KEPT, wait.id + wait.receiver, key)
-        event = copy or context.storage.get(t.EVENTS_KEPT, wait.id, key)
+        event = _event_at(context, wait, position)
         if event is not None and event.expires_ms > context.now_ms and _matches(wait, position, event):
             return position, event
     for position, event in _kept(
@@ -248,6 +250,22 @@ def _next_event(context: ApplyContext, wait: c.AwaitEvent) -> tuple[int, KeptEve
         if event.expires_ms > context.now_ms and _matches(wait, position, event):
             return position, event
     return None
+
+
+def _taken_by(context: ApplyContext, wait: c.AwaitEvent) -> KeptEvent | None:
+    """Return the event that this wait has taken already, if a recovery has made its invocation forget that."""
+    cursor = _cursor(context, wait)
+    if cursor.taker != (wait.sink.caller, wait.sink.incarnation):
+        return None
+    position = dict(cursor.taken).get(wait.sink.completion_id)
+    return None if position is None else _event_at(context, wait, position)
+
+
+def _event_at(context: ApplyContext, wait: c.AwaitEvent, position: int) -> KeptEvent | None:
+    """Return the receiver's copy with this position, or else the topic's event."""
+    key = position_key(position)
+    copy = context.storage.get(t.EVENTS_KEPT, wait.id + wait.receiver, key)
+    return copy or context.storage.get(t.EVENTS_KEPT, wait.id, key)
 
 
 def _missed(context: ApplyContext, topic: Topic, wait: c.AwaitEvent) -> Eviction | None:

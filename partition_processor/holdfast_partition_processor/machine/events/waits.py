@@ -66,7 +66,7 @@ def await_event(
     is_private = _resolved(frame).is_private
     update.append_command(context, frame.type, frame.body)
     update.row = replace(update.row, awaits_events=True, is_private=is_private)
-    _register(context, update.row, message)
+    context.send(_wait(context, update.row, message, context.now_ms))
 
 
 def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
@@ -75,28 +75,27 @@ def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
     return frame.resolved.event
 
 
-def _register(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> None:
+def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, began_ms: int) -> c.AwaitEvent:
+    """Return the message for a wait whose timeout counts from ``began_ms``."""
     topic = topic_id(message.event, message.key)
     since_ms, since_index = _since(context, row, message, topic)
     until_ms = message.until_ms
     if message.HasField("timeout_ms"):
-        until_ms = max(context.now_ms + message.timeout_ms, 1) if message.timeout_ms else 1
-    context.send(
-        c.AwaitEvent(
-            id=topic,
-            receiver=_receiver(row, message.cancels),
-            sink=_sink(row, message.result_completion_id),
-            shown=f"{message.event}[{message.key!r}]",
-            service=row.target.service,
-            is_private=row.is_private,
-            since_ms=since_ms,
-            since_index=since_index,
-            after=_position_of_trigger(context, row, message),
-            sent_ms=context.now_ms,
-            until_ms=0 if message.cancels else t.clamp_time(until_ms),
-            cancels=message.cancels,
-            cancelled_ms=row.cancelled_ms,
-        )
+        until_ms = max(began_ms + message.timeout_ms, 1) if message.timeout_ms else 1
+    return c.AwaitEvent(
+        id=topic,
+        receiver=_receiver(row, message.cancels),
+        sink=_sink(row, message.result_completion_id),
+        shown=f"{message.event}[{message.key!r}]",
+        service=row.target.service,
+        is_private=row.is_private,
+        since_ms=since_ms,
+        since_index=since_index,
+        after=_position_of_trigger(context, row, message),
+        sent_ms=context.now_ms,
+        until_ms=0 if message.cancels else t.clamp_time(until_ms),
+        cancels=message.cancels,
+        cancelled_ms=row.cancelled_ms,
     )
 
 
@@ -136,7 +135,7 @@ def withdraw(context: ApplyContext, update: InvocationUpdate, message: pb.Withdr
 
 def withdraw_all(context: ApplyContext, update: InvocationUpdate) -> None:
     """Withdraw the open waits of an invocation whose journal ends. Call it only if the row has ``awaits_events``."""
-    for message in _open_waits(context, update):
+    for message, _ in _open_waits(context, update):
         receiver, sink = _receiver(update.row, message.cancels), _sink(update.row, message.result_completion_id)
         context.send(c.WithdrawWait(topic_id(message.event, message.key), receiver, sink))
 
@@ -144,8 +143,15 @@ def withdraw_all(context: ApplyContext, update: InvocationUpdate) -> None:
 def register_copied(context: ApplyContext, old: Invocation, new: InvocationUpdate) -> None:
     """Wait again for the events that a copy of a part of the journal of ``old`` waits for."""
     new.row = replace(new.row, awaits_events=True, is_private=old.is_private)
-    for message in _open_waits(context, new):
-        _register(context, new.row, message)
+    for message, _ in _open_waits(context, new):
+        context.send(_wait(context, new.row, message, context.now_ms))
+
+
+def as_first_sent(context: ApplyContext, update: InvocationUpdate) -> Iterator[c.AwaitEvent]:
+    """Yield the messages of the open waits, with their original timeouts. A cancellation ends those that cancel."""
+    for message, began_ms in _open_waits(context, update):
+        if not (message.cancels and began_ms <= update.row.cancelled_ms):
+            yield _wait(context, update.row, message, began_ms)
 
 
 def origin_after_reset(context: ApplyContext, old: Invocation) -> Origin:
@@ -166,17 +172,17 @@ def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.Pub
     new.complete(context, M.PUBLISH_EVENT_COMPLETION, number, completion(number, receipt, None))
 
 
-def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[pb.AwaitEventCommandMessage]:
-    """Yield the waits that their topics may still hold. The result of one that cancels is only a confirmation."""
-    waits: dict[int, pb.AwaitEventCommandMessage] = {}
+def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[pb.AwaitEventCommandMessage, int]]:
+    """Yield the waits that their topics may still hold, each with its time. One that cancels outlasts its result."""
+    waits: dict[int, tuple[pb.AwaitEventCommandMessage, int]] = {}
     for _, frame in context.storage.scan(t.JOURNAL, update.sub):
         code = HEADER.unpack_from(frame.raw)[0]
         if code == M.AWAIT_EVENT:
             message = pb.AwaitEventCommandMessage.FromString(frame.raw[HEADER_BYTES:])
-            waits[message.result_completion_id] = message
+            waits[message.result_completion_id] = message, frame.appended_ms
         elif code == M.WITHDRAW_EVENT_WAIT:
             waits.pop(pb.WithdrawEventWaitCommandMessage.FromString(frame.raw[HEADER_BYTES:]).wait, None)
-    return (each for number, each in waits.items() if each.cancels or not update.is_completed(context, number))
+    return (each for number, each in waits.items() if each[0].cancels or not update.is_completed(context, number))
 
 
 def _receiver(row: Invocation, cancels: bool) -> bytes:

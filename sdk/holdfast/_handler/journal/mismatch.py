@@ -45,7 +45,7 @@ _NAMES = {
     M.ACQUIRE_PERMIT: "hold",
     M.RELEASE_PERMIT: "release",
     M.PUBLISH_EVENT: "publish",
-    M.AWAIT_EVENT: "wait for event",
+    M.AWAIT_EVENT: "event",
     M.WITHDRAW_EVENT_WAIT: "stop waiting for event",
 }
 assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"

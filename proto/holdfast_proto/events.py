@@ -14,6 +14,8 @@ POSITION_HEADER = "x-holdfast-event-position"
 """The header by which a node knows the event that has started a subscriber, and that its waits must therefore skip."""
 CODED_HEADER = "x-holdfast-coded"
 """The request header that indicates that the caller uses a codec, and can decode an encoded response."""
+CODED_AT_RANDOM = "random"
+"""Its value if that codec encodes a body differently each time, so that a node can't compare two requests."""
 
 NAME_CHARACTERS_MAX = 128
 KEY_BYTES_MAX = 1_024

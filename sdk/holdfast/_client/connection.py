@@ -8,15 +8,17 @@ future that a handler awaits and a client completes by its id.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, MutableMapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, MutableMapping
 from contextlib import aclosing
 from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from holdfast.codec import CODED_HEADER, Codec, decode, encode
+from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.events import CODED_AT_RANDOM
 from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
 
 
@@ -105,6 +107,8 @@ def next_offset(batch: pb.StreamBatch, offset: int) -> int:
     return last.offset + (len(last.items) or 1)
 
 
+OTHER_BODY = 422
+Answer = TypeVar("Answer")
 Request = TypeVar("Request", pb.InvokeRequest, pb.IngestRecord)
 
 
@@ -116,11 +120,22 @@ class CodedConnection(Connection):
         self._codec = codec
 
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
-        return self._decode(await self._connection.invoke(self._encode(request)))
+        return self._decode(await self._start(request, lambda: self._connection.invoke(request)))
 
     async def send(self, request: pb.SendRequest) -> pb.SendResponse:
-        self._encode(request.request)
-        return await self._connection.send(request)
+        return await self._start(request.request, lambda: self._connection.send(request))
+
+    async def _start(self, request: pb.InvokeRequest, submit: Callable[[], Awaitable[Answer]]) -> Answer:
+        """Encode and submit a call. A node compares the bodies of an idempotency key, which a cipher makes differ."""
+        body = request.body
+        self._encode(request)
+        try:
+            return await submit()
+        except IngressError as error:
+            if error.code != OTHER_BODY or encode(self._codec, body) == request.body:
+                raise
+        request.headers[CODED_HEADER] = CODED_AT_RANDOM
+        return await submit()
 
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
         return self._decode(await self._connection.attach(request))

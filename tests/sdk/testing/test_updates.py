@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from holdfast import (
     TerminalError,
     Workflow,
     WorkflowContext,
+    saga,
 )
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.invocation import workflow_updates
@@ -491,3 +493,73 @@ async def test_the_references_of_an_update_do_not_depend_on_other_updates(kind: 
             await engine.settle()
     assert [len(references) for references in seen.values()] == [1, 1, 1, 1]
     assert len({each for references in seen.values() for reference in references for each in reference}) == 12
+
+
+async def test_a_new_run_of_a_failed_key_gets_the_updates_that_are_repeated() -> None:
+    async def main(ctx: WorkflowContext, fails: bool) -> list[str]:
+        items = await until_closed(ctx)
+        if fails:
+            raise TerminalError("out of stock")
+        return items
+
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        for fails in (True, False):
+            await engine.options(rerun_failed=True).send(shop.run["k"], fails)
+            for _ in range(2):
+                assert await engine.call(shop.add["k"], "tea", idempotency_key="1") == 1
+            await engine.call(shop.close["k"], idempotency_key="2")
+        assert await engine.attach(shop.run["k"]) == ["tea"]
+
+
+@pytest.mark.parametrize("end", ["cancel", "kill"])
+async def test_a_reset_needs_force_to_finish_an_update_whose_caller_got_an_error(end: str) -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        buying = await engine.send(shop.buy["k"], "pot")
+        await engine.settle()
+        await getattr(engine, end)(started.id)
+        await engine.settle()
+        with pytest.raises(IngressError, match=f"{buying.id}.* would be finished"):
+            await engine.reset(started.id)
+        await engine.reset(started.id, from_step="1")
+        assert await engine.call(shop.add["k"], "tea") == 1
+
+
+async def test_a_reset_needs_force_to_repeat_the_steps_of_an_update_with_new_references() -> None:
+    async def main(ctx: WorkflowContext) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(str, ctx.uuid())
+            await until_closed(ctx)
+            raise TerminalError("out of stock")
+
+    shop = Shop(main)
+    async with Engine([shop.workflow]) as engine:
+        started = await engine.send(shop.run["k"])
+        await engine.call(shop.buy["k"], "pot", timeout=None)
+        await engine.call(shop.close["k"])
+        await engine.settle()
+        with pytest.raises(IngressError, match=r"update buy .* new references"):
+            await engine.reset(started.id)
+        assert shop.charged == ["pot"]
+
+
+class Salted(Compressed):
+    def encode(self, data: bytes) -> bytes:
+        return os.urandom(8) + super().encode(data)
+
+    def decode(self, data: bytes) -> bytes:
+        return super().decode(data[8:])
+
+
+async def test_a_repeated_request_is_recognized_under_a_codec_that_encodes_differently_each_time() -> None:
+    shop = Shop(until_closed)
+    async with Engine([shop.workflow], codec=Salted()) as engine:
+        target = shop.add["k"].or_start(shop.run)
+        assert [await engine.call(target, "tea", idempotency_key="1") for _ in range(2)] == [1, 1]
+        assert (await engine.send(target, "tea", idempotency_key="1")).previously_accepted
+    async with Engine([shop.workflow], codec=Compressed()) as engine:
+        await engine.call(target, "tea", idempotency_key="1")
+        with pytest.raises(IngressError, match="another body"):
+            await engine.call(target, "pot", idempotency_key="1")

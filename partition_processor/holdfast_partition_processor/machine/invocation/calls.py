@@ -49,14 +49,18 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         return
     if update is not None and _is_repeated_by_restart(update, command):
         update = _adopt(context, update, command.by_id)
-    elif update is not None and retention.is_expired(update.row, context.now_ms):
+    elif update is not None and (
+        retention.is_expired(update.row, context.now_ms) or workflow_updates.is_of_replaced_run(context, update.row)
+    ):
         retention.purge(context, update)
         update = None
     elif update is not None and command.reruns_failed and _is_failed_workflow(update):
         if not update.row.journal_purged and update.length <= earlier_runs.ENTRIES_MAX:
             earlier_runs.keep(context, update.row)
         retention.purge(context, update)
-        update = None
+        lifecycle.create(context, command, rerun_index=context.index)
+        context.reply(command.request, _ACCEPTED)
+        return
     elif update is not None and command.follows_reset and update.row.by_id == command.by_id:
         context.send(c.ResetCallee(update.id, command.by_id, command.sink))
         return

@@ -75,7 +75,7 @@ _INDEX_0 = bytes(4)
 _INPUT = int(MessageType.INPUT)
 
 
-def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) -> None:
+def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, rerun_index: int = 0) -> None:
     """Create an invocation with its input as journal entry 0, and run it unless it is delayed, queued or limited.
 
     An update, which never runs, has the ``status`` INBOXED.
@@ -131,7 +131,7 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED) ->
         origin=Origin(min(command.sent_ms, context.now_ms)) if command.sent_ms else None,
     )
     if run > FIRST_RUN:
-        row = references.as_later_run(row, run)
+        row = replace(references.as_later_run(row, run), rerun_index=rerun_index)
     if command.attributes:
         add_to_index(context, row)
     if status is _LIMITED:

@@ -17,6 +17,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import INPUT_DIGEST_FORMAT
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.events import CODED_AT_RANDOM, CODED_HEADER
 from holdfast_proto.framing import HEADER_BYTES
 
 DIGEST_BYTES = 16
@@ -32,10 +33,20 @@ def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def differs(storage: t.TableReader, row: Invocation, input: bytes) -> bool:
     """Return whether ``input``, as in `Invoke`, is known to have another body than the invocation was created with."""
+    if _is_incomparable(input):
+        return False
     if row.input_digest:
         return _digest(_body(input)) != row.input_digest
     body = _stored_body(storage, row)
     return body is not None and body != _body(input)
+
+
+def _is_incomparable(input: bytes) -> bool:
+    try:
+        headers = pb.InputCommandMessage.FromString(input).headers
+    except DecodeError:
+        return False
+    return any((header.key, header.value) == (CODED_HEADER, CODED_AT_RANDOM) for header in headers)
 
 
 def _stored_body(storage: t.TableReader, row: Invocation) -> bytes | None:

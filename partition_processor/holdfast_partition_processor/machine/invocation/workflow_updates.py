@@ -23,7 +23,7 @@ from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import workflow_id
-from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
@@ -52,6 +52,14 @@ def start_if_absent(context: ApplyContext, start: c.Invoke) -> None:
     elif run is not None:
         return
     lifecycle.create(context, start)
+
+
+def is_of_replaced_run(context: ApplyContext, row: Invocation) -> bool:
+    """Return whether an update has ended in a failed run that a new one has replaced. That one must get it too."""
+    if row.target.type is not c.HandlerType.WORKFLOW_UPDATE or row.status is not Status.COMPLETED:
+        return False
+    run = load(context, workflow_id(row.target.service, row.target.key or ""))
+    return run is not None and row.incarnation < run.row.rerun_index and row.completed_ms <= run.row.created_ms
 
 
 def accept(context: ApplyContext, command: c.Invoke) -> None:

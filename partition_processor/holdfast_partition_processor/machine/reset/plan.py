@@ -20,6 +20,7 @@ from holdfast_partition_processor.machine.invocation import failure_handler, lif
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.limits import holds, recorded_holds
+from holdfast_partition_processor.machine.reset import kept_updates
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
@@ -97,6 +98,7 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += _call_doubts(run, cut, undos, renews)
+    doubts += kept_updates.doubts(run, cut, renews)
     if renews and repeats_done:
         doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
     elif repeats_done and not from_step:

@@ -225,6 +225,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         origin=waits.origin_after_reset(context, row),
         resets=(*row.resets, record),
         updates=row.updates,
+        rerun_index=row.rerun_index,
     )
     return references.after_reset(row, new)
 

@@ -51,6 +51,7 @@ class Receipt(msgspec.Struct, frozen=True, rename="camel"):
     handlers: dict[str, str]  # The invocation id of each subscriber, by ``service/handler``.
     waiters: int
     previously_accepted: bool = False
+    failed: dict[str, str] = {}  # For each subscriber whose invocation has failed without running, the reason.
 
 
 def check_name(name: str) -> None:

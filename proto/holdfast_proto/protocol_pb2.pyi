@@ -1844,7 +1844,7 @@ Global___PublishEventCommandMessage: _TypeAlias = PublishEventCommandMessage  # 
 @_typing.final
 class AwaitEventCommandMessage(_message.Message):
     """Waits for the oldest event since the invocation was created that it has not received yet.
-    0x7F61, completed by 0xFB61 (value or failure; void if it cancels)
+    0x7F61, completed by 0xFB61 (value or failure)
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1865,7 +1865,7 @@ class AwaitEventCommandMessage(_message.Message):
     since_ms: _builtins.int
     """replaces the time at which the invocation was created"""
     cancels: _builtins.bool
-    """the event cancels the invocation; the completion only confirms the wait"""
+    """the event cancels the invocation; the completion confirms that, with the journal's age in ms"""
     result_completion_id: _builtins.int
     name: _builtins.str
     def __init__(

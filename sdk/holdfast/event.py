@@ -18,7 +18,7 @@ The key says what the event is about. Nodes match events by name and key alone, 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, overload
 
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
@@ -108,11 +108,14 @@ class Published:
     """The number of invocations that were waiting for the event, or had asked to be cancelled by it."""
     previously_accepted: bool = False
     """Whether the idempotency key was used before. Nothing was published, and the rest describes the first time."""
+    failed: Mapping[str, str] = field(default_factory=dict[str, str])
+    """For each subscriber whose invocation has failed without running, the reason: the event lacks a value that the
+    template of one of its options needs."""
 
     @property
     def received(self) -> bool:
         """Whether anybody has received the event so far. If not, it is kept for a wait that begins later."""
-        return bool(self.handlers or self.waiters)
+        return len(self.handlers) > len(self.failed) or self.waiters > 0
 
 
 def require_key(given: object) -> KeyedEvent[Any]:

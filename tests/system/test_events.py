@@ -29,7 +29,10 @@ def test_each_event_arrives_once_although_a_node_is_killed(tmp_path: Path) -> No
         bad = [("order.paid", 0), ("order.paid/%20a", 0), ("order.paid/a?retention=0s", 0), ("order.paid/a", None)]
         assert [http.request("POST", f"/holdfast/events/{path}", body).status for path, body in bad] == [400] * 4
         unheard = http.request("POST", "/holdfast/events/order.payed/a%2F1?retention=1h", 0)
-        assert (unheard.status, unheard.json()) == (202, {"handlers": {}, "waiters": 0, "previouslyAccepted": False})
+        assert (unheard.status, unheard.json()) == (
+            202,
+            {"handlers": {}, "waiters": 0, "previouslyAccepted": False, "failed": {}},
+        )
         first = http.request("POST", "/holdfast/events/order.paid/a%2F1", 0, idempotency_key="zero").json()
 
         def publish(key: str) -> list[int]:

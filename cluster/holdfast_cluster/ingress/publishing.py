@@ -67,9 +67,15 @@ class Event(msgspec.Struct, frozen=True):
 def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) -> PublishEvent:
     """Return the command that publishes an event. ``fresh`` are unique bytes. Raises IngressError."""
     topic, token = topic_id(event.name, event.key), event.token or fresh
-    subscribers = catalog.subscribers.get(event.name, [])
-    if not all(caller.covers(service) for service, _ in subscribers):
+    if not all(caller.covers(service) for service, _ in catalog.subscribers.get(event.name, ())):
         raise IngressError(403, caller.needs_all_services(f"the event {event.name}, which other services handle,"))
+    try:
+        headers = pb.InputCommandMessage.FromString(event.headers).headers
+        subscribers = tuple(catalog.subscribers_of(event.name, event.key, event.value, headers))
+    except CatalogError as error:
+        raise ingress_error.from_catalog(error) from None
+    for subscriber in subscribers:
+        _check_subscriber(event, catalog, caller, subscriber)
     return PublishEvent(
         id=topic,
         name=event.name,
@@ -77,7 +83,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         event_id=event_id(topic, caller.services, token if event.idempotency_key is None else event.idempotency_key),
         value=event.value,
         headers=event.headers,
-        subscribers=tuple(_subscriber(event, catalog, caller, *names) for names in subscribers),
+        subscribers=subscribers,
         audience=Audience(includes_private=False, services=caller.services),
         retention_ms=event.retention_ms or events.RETENTION_MS,
         may_repeat=True,
@@ -86,23 +92,18 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
     )
 
 
-def _subscriber(event: Event, catalog: Catalog, caller: Caller, service: str, handler: str) -> Subscriber:
-    resolved, name = catalog.resolve(service, handler), f"{service}/{handler}"
+def _check_subscriber(event: Event, catalog: Catalog, caller: Caller, subscriber: Subscriber) -> None:
+    """Raise IngressError if the client could not make this call itself."""
+    resolved, name = catalog.resolve(subscriber.target.service, subscriber.target.handler), subscriber.name
     if resolved.settings.ingress_private:
         raise bad_request(f"{name} {ingress_error.IS_PRIVATE} publish {event.name}, to which it subscribes")
     rule = resolved.handler.input
     if rule.content_type is not None:
         check_input(rule, f"{name}, which subscribes to {event.name},", rule.content_type, event.value)
-    try:
-        headers = pb.InputCommandMessage.FromString(event.headers).headers
-        subscriber = catalog.subscriber(service, handler, event.key, event.value, headers)
-    except CatalogError as error:
-        raise bad_request(f"{name}, which subscribes to {event.name}, can't be called: {error.message}") from None
     if subscriber.flow is not None and caller.services is not None:
         what = forbidden_use(catalog, caller.services, subscriber.flow, headers_of(event.headers)())
         if what is not None:
             raise IngressError(403, caller.needs_all_services(what))
-    return subscriber
 
 
 class PublishRequest(IngressRequest):

@@ -331,11 +331,10 @@ class FrameReader(msgspec.Struct, eq=False):
         message, catalog = frame.message, self.catalog()
         try:
             subscribers = tuple(
-                catalog.subscriber(*names, message.key, message.value.content, message.headers)
-                for names in catalog.subscribers.get(message.event, ())
+                catalog.subscribers_of(message.event, message.key, message.value.content, message.headers)
             )
         except CatalogError as error:
-            what = f"it publishes {message.event}, and a subscriber can't be called: {error.message}"
+            what = f"it publishes {message.event}: {error.message}"
             raise self._refused(received, frame.type, what, BAD_CALL) from error
         trace = b"" if self.trace is None else self.trace.for_callees
         return replace(

@@ -31,7 +31,12 @@ from holdfast_partition_processor.machine.deployments import (
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave
 from holdfast_partition_processor.machine.gathering.verdicts import apply_verdict
-from holdfast_partition_processor.machine.invocation.calls import apply_attach, apply_invoke, apply_response
+from holdfast_partition_processor.machine.invocation.calls import (
+    apply_attach,
+    apply_invoke,
+    apply_refuse_call,
+    apply_response,
+)
 from holdfast_partition_processor.machine.invocation.lifecycle import (
     apply_limit_taken,
     apply_withdraw_attempt,
@@ -193,6 +198,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.PublishEvent: topics.apply_publish,
     c.AwaitEvent: topics.apply_await,
     c.WithdrawWait: topics.apply_withdraw,
+    c.RefuseCall: apply_refuse_call,
     c.CancelByEvent: apply_cancel_by_event,
     PutJob: apply_put_job,
     AddJobItems: apply_add_job_items,

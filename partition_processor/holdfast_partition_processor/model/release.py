@@ -50,7 +50,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     ),
     4: (
         c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold, c.KeepHold,
-        c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent,
+        c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent, c.RefuseCall,
         c.SetVersionUse, c.MoveInvocation,
         c.ResetInvocation, c.ResetCallee,
         c.JoinGathering, c.LeaveGathering, c.GatheringVerdict,

@@ -29,6 +29,7 @@ from holdfast_partition_processor.model.command import (
     Invoke,
     NotifySignal,
     PublishEvent,
+    RefuseCall,
 )
 from holdfast_partition_processor.model.event import Cursor, KeptEvent, Publication
 from holdfast_partition_processor.model.flow import LimitState
@@ -227,6 +228,7 @@ _SIZE: dict[type, int | Callable[[Any], int]] = {
     NotifySignal: lambda row: 200 + len(row.notification),
     PublishEvent: lambda row: 600 + len(row.value) + len(row.headers) + 300 * len(row.subscribers),
     AwaitEvent: lambda row: 400 + len(row.shown),
+    RefuseCall: lambda row: 1_000 + len(row.call.input),
     KeptEvent: lambda row: 200 + len(row.value),
     Cursor: lambda row: 200 + 100 * len(row.taken),
     Publication: lambda row: 200 + len(row.receipt),

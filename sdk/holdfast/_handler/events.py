@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import datetime
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -32,6 +33,7 @@ from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+from holdfast_proto.quantity import format_duration
 
 
 class Events:
@@ -72,7 +74,7 @@ class Events:
         message = _command(event, None, since)
         message.cancels, message.result_completion_id = True, self._journal.completion_id()
         self._journal.command(MessageType.AWAIT_EVENT, message)
-        future = self._runner.future(wire.decode_none)
+        future = self._runner.future(partial(_check_watched, event) if since is None else wire.decode_none)
         self._journal.wait(message.result_completion_id, future)
         return future
 
@@ -222,6 +224,18 @@ def _command(event: KeyedEvent[Any], timeout: When | None, since: datetime | Non
     return message
 
 
+def _check_watched(event: KeyedEvent[Any], confirmation: pb.Notification) -> None:
+    """Raise UsageError if an event that should have cancelled the invocation may have expired before ``cancel_on``."""
+    unwatched_ms, retention_ms = int(confirmation.value.content), event.event.retention_ms
+    if unwatched_ms > retention_ms:
+        age, retention = format_duration(unwatched_ms), format_duration(retention_ms)
+        raise UsageError(
+            f"ctx.cancel_on can't tell whether {event} was published: the invocation is {age} old, and the event is "
+            f"kept for {retention}. Sleep after cancel_on instead of delaying the call, give the Event a longer "
+            "retention, or pass since= to accept that"
+        )
+
+
 def _decode_failure(failure: pb.Failure) -> Exception:
     if failure.code == events.TIMED_OUT:
         return EventTimeout(failure.message, code=failure.code)
@@ -230,4 +244,4 @@ def _decode_failure(failure: pb.Failure) -> Exception:
 
 def _decode_receipt(notification: pb.Notification) -> Published:
     receipt = msgspec.json.decode(notification.value.content, type=events.Receipt)
-    return Published(receipt.handlers, receipt.waiters, receipt.previously_accepted)
+    return Published(receipt.handlers, receipt.waiters, receipt.previously_accepted, receipt.failed)

@@ -223,6 +223,7 @@ message_commands = st.one_of(
         flags, numbers,
     ),
     st.builds(c.WithdrawWait, topic_ids, receivers, sinks, st.none() | bodies, numbers),
+    st.builds(lambda call, failure: c.RefuseCall(call.id, call, failure), invokes, failures),
     st.builds(c.CancelByEvent, ids, small, small, failures),
     st.builds(c.KeepHold, ids, ids, ids, numbers),
     st.builds(

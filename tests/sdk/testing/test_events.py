@@ -21,6 +21,7 @@ from holdfast import (
     IngressError,
     InvalidValue,
     ObjectContext,
+    RetryPolicy,
     Service,
     TerminalError,
     VirtualObject,
@@ -126,8 +127,36 @@ async def test_subscribers_can_be_batched_and_debounced() -> None:
     async with Engine([app]) as engine:
         for number in range(3):
             await engine.publish(tick["k"], number)
+        await engine.publish(tick["other"], 3)
         await engine.advance(60)
-        assert seen == [[0, 1, 2], 2]
+        assert (seen[0], set(seen[1:])) == ([0, 1, 2, 3], {2, 3})
+
+
+@pytest.mark.parametrize("from_handler", [False, True])
+async def test_a_subscriber_whose_template_lacks_its_value_fails_alone(from_handler: bool) -> None:
+    app, seen = Service("app"), list[int]()
+
+    @app.handler
+    async def report(ctx: Context, error: TerminalError) -> None:
+        await ctx.run(seen.append, error.code)
+
+    @app.handler(on=paid, debounce=1, per="{input.user}", on_failure=report)
+    async def picky(ctx: Context, payment: dict[str, Any]) -> None: ...
+
+    @app.handler(on=paid, debounce=1, per="{headers.x-holdfast-event-key}")
+    async def healthy(ctx: Context, payment: Payment) -> None:
+        await ctx.run(seen.append, payment.cents)
+
+    @app.handler
+    async def emit(ctx: Context) -> list[str]:
+        return list((await ctx.publish(paid["k"], Payment(5))).failed)
+
+    async with Engine([app]) as engine:
+        with pytest.raises(IngressError, match="priority"):
+            await engine.publish(paid["k"], Payment(4), headers={"x-holdfast-priority": "first"})
+        failed = await engine.call(emit) if from_handler else (await engine.publish(paid["k"], Payment(5))).failed
+        await engine.advance(5)
+        assert (list(failed), seen) == (["app/picky"], [400, 5])
 
 
 async def test_a_renamed_subscriber_is_called_under_one_name_only() -> None:
@@ -379,6 +408,22 @@ async def test_an_event_during_the_delay_cancels_before_the_first_step_and_not_a
         run = await engine.send(handler, 0, delay=60)
         await engine.publish(stop["k"])
         assert await run.result() == 1
+
+
+@pytest.mark.parametrize(("delay", "status"), [("6d", "failed"), ("8d", "paused")])
+async def test_a_delayed_run_does_not_go_on_if_its_cancellation_may_have_expired(delay: str, status: str) -> None:
+    sent: list[str] = []
+
+    async def remind(ctx: Context) -> None:
+        await ctx.cancel_on(stop["k"])
+        await ctx.run(sent.append, "reminder")
+
+    app, handler = served(remind, retry=RetryPolicy(max_attempts=2))
+    async with Engine([app]) as engine:
+        run = await engine.send(handler, delay=delay)
+        await engine.publish(stop["k"])
+        await engine.advance(f"{delay} 1h")
+        assert (sent, (await run.status()).status) == ([], status)
 
 
 # ------------------------------------------------------------ resets

@@ -70,7 +70,9 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
         return
     position, event = _keep(context, command)
     handlers = dict(_call_subscriber(context, command, position, each) for each in command.subscribers)
-    receipt = msgspec.json.encode(events.Receipt(handlers, _offer(context, command.id, position, event))).decode()
+    failed = {each.name: each.refusal for each in command.subscribers if each.refusal}
+    waiters = _offer(context, command.id, position, event)
+    receipt = msgspec.json.encode(events.Receipt(handlers, waiters, failed=failed)).decode()
     if command.may_repeat:
         context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, Publication(receipt, command.token, command.digest))
         due_ms = context.now_ms + events.IDEMPOTENCY_RETENTION_MS
@@ -121,8 +123,8 @@ def _call_subscriber(
         journal_retention_ms=subscriber.journal_retention_ms,
         flow=subscriber.flow,
     )
-    context.send(invoke)
-    return f"{target.service}/{target.handler}", encode_invocation_id(invoke.id)
+    context.send(c.RefuseCall(invoke.id, invoke, c.Failure(400, subscriber.refusal)) if subscriber.refusal else invoke)
+    return subscriber.name, encode_invocation_id(invoke.id)
 
 
 def _make_room(context: ApplyContext, command: c.PublishEvent) -> bool:
@@ -195,7 +197,7 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         if wait.until_ms:
             context.set_timer(wait.until_ms, _timeout_timer(wait))
     if wait.cancels:
-        context.respond(wait.sink, None, None)
+        context.respond(wait.sink, str(wait.unwatched_ms).encode(), None)
 
 
 def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:

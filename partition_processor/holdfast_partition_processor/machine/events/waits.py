@@ -78,6 +78,8 @@ def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
 def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, began_ms: int) -> c.AwaitEvent:
     """Return the message for a wait whose timeout counts from ``began_ms``."""
     topic = topic_id(message.event, message.key)
+    first = context.storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
+    assert first is not None, "an invocation that has not completed has its input"
     since_ms, since_index = _since(context, row, message, topic)
     until_ms = message.until_ms
     if message.HasField("timeout_ms"):
@@ -91,11 +93,12 @@ def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandM
         is_private=row.is_private,
         since_ms=since_ms,
         since_index=since_index,
-        after=_position_of_trigger(context, row, message),
+        after=_position_of_trigger(first, message),
         sent_ms=context.now_ms,
         until_ms=0 if message.cancels else t.clamp_time(until_ms),
         cancels=message.cancels,
         cancelled_ms=row.cancelled_ms,
+        unwatched_ms=max(began_ms - first.appended_ms, 0),
     )
 
 
@@ -112,10 +115,8 @@ def _since(
     return since
 
 
-def _position_of_trigger(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> int:
+def _position_of_trigger(first: t.Frame, message: pb.AwaitEventCommandMessage) -> int:
     """Return the position of the event that has started the invocation, if it is of the wait's topic, or else 0."""
-    first = context.storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
-    assert first is not None, "an invocation that has not completed has its input"
     if events.POSITION_HEADER.encode() not in first.raw:
         return 0
     try:

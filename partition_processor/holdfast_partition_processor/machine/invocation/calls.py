@@ -11,6 +11,8 @@ never reaches a later use of the same id.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.invocation import (
@@ -79,6 +81,15 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         _refuse_second_run(context, command)
     else:
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+
+
+def apply_refuse_call(context: ApplyContext, command: c.RefuseCall) -> None:
+    """Create and fail the invocation, unless its id is in use."""
+    if len(command.id) == INVOCATION_ID_BYTES and command.id == command.call.id and load(context, command.id) is None:
+        lifecycle.create(context, replace(command.call, execute_at_ms=context.now_ms + 1))  # So that it can't start.
+        update = load(context, command.id)
+        assert update is not None, "its row was just stored"
+        lifecycle.finish(context, update, None, command.failure)
 
 
 def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:

@@ -2029,6 +2029,7 @@ class Undo(_message.Message):
     BEGAN_AFTER_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     DRAWN_AFTER_FIELD_NUMBER: _builtins.int
+    STEPS_NOT_UNDONE_FIELD_NUMBER: _builtins.int
     block_after: _builtins.int
     """the position at which the saga's block began"""
     began_after: _builtins.int
@@ -2039,6 +2040,10 @@ class Undo(_message.Message):
     """The position at which the first ctx.uuid() among its arguments was drawn. It is absent if there is none, and for a
     saga beside other tasks, whose references must not change.
     """
+    @_builtins.property
+    def steps_not_undone(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """in the last undo: the completion ids of steps whose ctx.uuid() no undo got"""
+
     def __init__(
         self,
         *,
@@ -2046,10 +2051,11 @@ class Undo(_message.Message):
         began_after: _builtins.int = ...,
         left: _builtins.int = ...,
         drawn_after: _builtins.int | None = ...,
+        steps_not_undone: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "drawn_after", b"drawn_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left", "steps_not_undone", b"steps_not_undone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__drawn_after: _TypeAlias = _typing.Literal["drawn_after"]  # noqa: Y015
     _WhichOneofArgType__drawn_after: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after"]  # noqa: Y015

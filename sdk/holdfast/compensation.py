@@ -255,9 +255,11 @@ class Saga:
         """Start an undo, and record in its command what it undoes, so that a reset does not keep that."""
         journal, (action, *args) = self._context.saga_parts()[0], start.args
         mark = Undo(block_after=self._position, began_after=began, left=len(self._registered) - 1)
-        drawn = self._context.position_of_draw(action, tuple(args), start.keywords)
+        drawn = self._context.references.undo(action, tuple(args), start.keywords)
         if drawn is not None and not self._block.task:
             mark.drawn_after = drawn
+        if not mark.left:
+            mark.steps_not_undone.extend(self._context.references.steps_not_undone(self._position))
         before = journal.annotation
         journal.annotation += IssuedAt(undo=mark).SerializeToString()
         try:

@@ -6,8 +6,10 @@ Invocations of the current term are recorded as they are created. Earlier ones c
 from __future__ import annotations
 
 import heapq
+from bisect import insort
 from collections import deque
 from itertools import chain, islice
+from operator import itemgetter
 
 from holdfast_partition_processor.model.invocation import Invocation
 
@@ -31,6 +33,15 @@ class RecentInvocations:
         """Record a new invocation. One that has not started may be reported again, which is ignored."""
         if row.created_ms == row.modified_ms:
             self._created.append((row.created_ms, row.id))
+
+    def copied(self, row: Invocation) -> None:
+        """Record a new row with an earlier creation time."""
+        if not self._created or row.created_ms < self._created[0][0]:
+            self.found(row)
+            return
+        if len(self._created) == RETAINED_MAX:
+            self._created.popleft()
+        insort(self._created, (row.created_ms, row.id), key=itemgetter(0))
 
     def found(self, row: Invocation) -> None:
         """Record a row from the first scan."""

@@ -88,6 +88,9 @@ class StalledInvocations:
 
     def changed(self, row: Invocation) -> None:
         """Update the tracking from an invocation's new row."""
+        if row.earlier_run_of:
+            self.recent.copied(row)
+            return
         if (not row.has_started or row.status is Status.SCHEDULED) and row.status is not Status.COMPLETED:
             self.recent.created(row)
             return

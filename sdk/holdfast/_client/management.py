@@ -277,7 +277,7 @@ def _info_of(item: pb.Invocation) -> InvocationInfo:
         next_retry_at=_time(item.next_retry_at_ms),
         deadline_at=_time(item.deadline_at_ms),
         completed_at=_time(item.completed_at_ms),
-        earlier_runs=tuple(each.earlier_run_id for each in item.resets),
+        earlier_runs=tuple(filter(None, (item.replaced_run_id, *(each.earlier_run_id for each in item.resets)))),
         earlier_run_of=item.earlier_run_of or None,
     )
 

@@ -6,11 +6,41 @@ latest one that the handler has passed applies.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from random import Random
+from typing import Any
+
+import msgspec
 
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.step_identity import arguments_field
 from holdfast_proto import endpoint_pb2 as ep
+
+
+class Reference(msgspec.Struct, gc=False):
+    """A value of ``ctx.uuid()``, as far as a saga must describe it to a later reset."""
+
+    position: int
+    """The number of commands that preceded it."""
+    step: int = 0
+    """The completion id of the first step that got it; 0 if none has."""
+    is_undone: bool = False
+
+
+class References(dict[bytes, Reference]):
+    """The references of one attempt, by their digits."""
+
+    def undo(self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int | None:
+        """Note the references that an undo gets. Return the position of the first, or None if it gets none."""
+        passed: list[bytes] = []
+        arguments_field(action, args, kwargs, self, passed)
+        for each in passed:
+            self[each].is_undone = True
+        return min((self[each].position for each in passed), default=None)
+
+    def steps_not_undone(self, since: int) -> list[int]:
+        """Return the steps that got a reference which was drawn from this position on, and which no undo got."""
+        return [each.step for each in self.values() if each.step and each.position >= since and not each.is_undone]
 
 
 class Resets:

@@ -51,6 +51,8 @@ def test_failed_workflows_are_reset_by_id_by_filter_and_by_restart(real: RealNod
         assert (report["done"], report["failed"]) == ([ids[2]], []), "earlier runs are not selected"
         assert real.done("invocations", "attach", ids[2]) == '"shipped"'
         assert charges.read_text().split() == ["a", "b", "c"]
+        listed = real.json("invocations", "list", "--service", name)["invocations"]
+        assert len(listed) == 2 * len(ids)
         assert earlier in real.done("invocations", "describe", ids[0])
         shown = real.done("invocations", "describe", earlier)
         assert ids[0] in shown

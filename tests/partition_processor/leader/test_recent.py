@@ -33,6 +33,9 @@ def test_no_invocation_is_missing_after_complete_after_ms():
             recent.created(row(int.from_bytes(old.id, "big"), old.created_ms, now_ms))
         there.append(row(number, now_ms))
         recent.created(there[-1])
+        if rng.random() < 0.05:  # The copy of an earlier run.
+            there.append(row(number + 10**6, rng.choice(there).created_ms, now_ms))
+            recent.copied(there[-1])
         if unread and rng.random() < 0.5:
             recent.found(unread.pop())
         recent.is_scanned = not unread

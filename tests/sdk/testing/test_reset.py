@@ -283,6 +283,8 @@ async def test_what_a_saga_has_undone_is_never_kept_and_gets_a_new_reference_eac
     handle = await failed(engine, in_saga, False)
     with pytest.raises(IngressError, match=r"charge .* would be kept"):
         await reset(engine, handle.id, "ship", force=True)
+    with pytest.raises(IngressError, match=r"charge .* would be kept"):
+        await reset(engine, handle.id, "refund", force=True)
     world.is_broken = True
     await reset(engine, handle.id)
     await engine.settle()
@@ -307,6 +309,32 @@ async def test_an_undone_step_whose_reference_stays_needs_force(engine: Engine) 
     with pytest.raises(IngressError, match="duplicate"):
         await reset(engine, handle.id)
     assert "duplicate" in (await reset(engine, handle.id, force=True)).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("other", "problem"),
+    [("step", "may not have been undone"), ("call", "may not have been undone"), ("keyed call", "first purge inv_")],
+)
+async def test_work_in_a_saga_that_would_be_doubled_or_skipped_needs_force(other: str, problem: str) -> None:
+    service = Service("s")
+
+    @service.handler
+    async def pay(ctx: Context, reference: UUID | None) -> None:
+        await ctx.run(charge, reference or ctx.uuid())
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := ctx.uuid())
+            await ctx.options(idempotency_key="k" if other == "keyed call" else None).call(pay, reference)
+            if other != "keyed call":
+                await (ctx.run(charge, ctx.uuid()) if other == "step" else ctx.call(pay, None))
+            await ctx.run(ship)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        with pytest.raises(IngressError, match=f"{'charge' if other == 'step' else 's/pay'}.*{problem}"):
+            await reset(engine, handle.id)
 
 
 async def test_an_undo_that_failed_is_finished_and_not_skipped() -> None:
@@ -626,7 +654,8 @@ async def test_of_two_callers_one_starts_a_new_run_of_a_failed_key(engine: Engin
     assert await handles[0].result() == "shipped"
     assert (await engine.send(place["o"], rerun_failed=True)).previously_accepted
     assert (len(world.paid), await engine.call(tries["o"])) == (2, 11)
-    assert await rows(engine, "SELECT count(earlier_run_of) FROM sys_invocation") == [[1]]
+    [earlier] = (await handles[0].status()).earlier_runs
+    assert await rows(engine, "SELECT id FROM sys_invocation WHERE earlier_run_of IS NOT NULL") == [[earlier]]
 
 
 async def test_a_handler_asks_for_a_new_run_and_only_of_a_workflow(engine: Engine) -> None:

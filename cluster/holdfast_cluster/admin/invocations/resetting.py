@@ -94,7 +94,7 @@ def _notes(plan: ResetPlan, now_ms: int) -> Iterator[str]:
     ]
     if due:
         yield f"the timer of {listed(due)} is kept and has run out; to start it again, reset from its entry"
-    if not plan.repeated_steps and row.output_index:
+    if not plan.repeated_steps and plan.cut == row.output_index and run.cancellation is None:
         yield "no step runs again, so the handler ends as before unless its code has changed"
     if row.by is InvokedBy.SERVICE and row.status is Status.COMPLETED:
         yield f"if {encode_invocation_id(row.by_id)} awaited it, that has the earlier result; reset it too"

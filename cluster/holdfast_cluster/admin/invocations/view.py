@@ -128,6 +128,7 @@ def invocation_message(
         awakeables=row.awakeables,
         checkpoints=row.checkpoints,
         resets=[_reset_message(row, each) for each in row.resets] if row.resets else None,
+        replaced_run_id=encode_invocation_id(row.replaced_run) if row.replaced_run else "",
         earlier_run_of=encode_invocation_id(row.earlier_run_of) if row.earlier_run_of else "",
         cancelled_at_ms=row.cancelled_ms,
         unread_signals=row.unread_signals,

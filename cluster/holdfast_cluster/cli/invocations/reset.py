@@ -75,7 +75,7 @@ def reset(
     from holdfast_proto import admin_pb2
 
     request = admin_pb2.ResetInvocationRequest(
-        id=ids[0], idempotency_key=idempotency_key, dry_run=is_dry_run(), **fields
+        id=ids[0], idempotency_key=idempotency_key or "", dry_run=is_dry_run(), **fields
     )
     with connect(address) as node:
         response = node.rpc(node.admin.ResetInvocation, request)

@@ -62,6 +62,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("on failure", ", called as ".join(filter(None, (item.on_failure, item.on_failure_id)))),
             ("completed", _completed(item)),
             ("unread signals", f"{item.unread_signals:,}" if item.unread_signals else ""),
+            ("replaces", item.replaced_run_id),
             ("earlier run of", item.earlier_run_of),
             *(
                 ("reset", f"{local_time(each.at_ms)}, from entry {each.from_entry}; earlier run {each.earlier_run_id}")

@@ -195,7 +195,7 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "cancelled_at": lambda _, row: time_text(row.cancelled_ms),
     "unread_signals": lambda _, row: row.unread_signals,
     "resets": lambda _, row: len(row.resets),
-    "earlier_run_id": lambda _, row: encode_invocation_id(row.resets[-1].earlier_run) if row.resets else None,
+    "earlier_run_id": lambda _, row: encode_invocation_id(runs[-1]) if (runs := row.earlier_runs) else None,
     "earlier_run_of": lambda _, row: encode_invocation_id(row.earlier_run_of) if row.earlier_run_of else None,
     "waiting_for": lambda part, row: json_text(describe_wait(row, part.view)),
     "attributes": lambda _, row: json_text(dict(row.attributes)) if row.attributes else None,

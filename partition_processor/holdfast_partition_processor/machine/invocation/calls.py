@@ -57,11 +57,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         retention.purge(context, update)
         update = None
     elif update is not None and command.reruns_failed and _is_failed_workflow(update):
-        if not update.row.journal_purged and update.length <= earlier_runs.ENTRIES_MAX:
-            earlier_runs.keep(context, update.row)
-        retention.purge(context, update)
-        lifecycle.create(context, command, rerun_index=context.index)
-        context.reply(command.request, _ACCEPTED)
+        _replace_failed_run(context, update, command)
         return
     elif update is not None and command.follows_reset and update.row.by_id == command.by_id:
         context.send(c.ResetCallee(update.id, command.by_id, command.sink))
@@ -105,6 +101,17 @@ def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
 
 def _is_failed_workflow(update: InvocationUpdate) -> bool:
     return retention.is_workflow(update.row) and update.row.failure is not None
+
+
+def _replace_failed_run(context: ApplyContext, failed: InvocationUpdate, command: c.Invoke) -> None:
+    is_kept = not failed.row.journal_purged and failed.length <= earlier_runs.ENTRIES_MAX
+    copy_id = earlier_runs.keep(context, failed.row) if is_kept else b""
+    retention.purge(context, failed)
+    lifecycle.create(context, command, rerun_index=context.index)
+    new = load(context, command.id)
+    assert new is not None, "its row was just stored"
+    context.storage.put_invocation(new.sub, replace(new.row, replaced_run=copy_id))
+    context.reply(command.request, _ACCEPTED)
 
 
 def _is_repeated_by_restart(update: InvocationUpdate, command: c.Invoke) -> bool:

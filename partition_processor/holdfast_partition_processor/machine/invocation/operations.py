@@ -46,8 +46,8 @@ def apply_purge(context: ApplyContext, command: c.Purge) -> None:
     elif update.row.status is not Status.COMPLETED:
         context.reply(command.request, Outcome.NOT_COMPLETED)
     else:
-        for reset in update.row.resets:  # Its earlier runs hold the same data.
-            if (earlier := load(context, reset.earlier_run)) is not None:
+        for each in update.row.earlier_runs:  # They hold the same data.
+            if (earlier := load(context, each)) is not None:
                 retention.purge(context, earlier)
         if not command.journal_only:
             retention.purge(context, update)

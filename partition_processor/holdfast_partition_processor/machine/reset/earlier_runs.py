@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import StallChanged
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.identifiers import seed_of
@@ -68,4 +69,5 @@ def keep(context: ApplyContext, row: Invocation) -> bytes:
         for key, value in list(storage.scan(table, source)):
             storage.put(table, sub, key, value)
     context.set_timer(completed_ms + copy.journal_retention_ms, t.timer(t.TimerKind.PURGE, copy_id))
+    context.actions.append(StallChanged(copy))  # Report it to the leader, for listings.
     return copy_id

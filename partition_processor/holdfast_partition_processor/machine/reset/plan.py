@@ -97,8 +97,8 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     renews = bool(undos) or (bool(repeats_done) and (bool(cleanup) or reporter is not None))
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
-    doubts += _call_doubts(run, cut, undos, renews)
     doubts += kept_updates.doubts(run, cut, renews)
+    doubts += _repetition_doubts(run, cut, undos, renews)
     if renews and repeats_done:
         doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
     elif repeats_done and not from_step:
@@ -171,6 +171,8 @@ def _cut_for_step(run: RecordedRun, step: Entry) -> int:
     """Cut at a step's command, so that the code may change it. If others began while it ran, keep them all."""
     result = run.result_of(step)
     ended = run.end if result is None else min(result.index, run.end)
+    if step in run.undos:  # Without its command, changed code might go on as if nothing had been undone.
+        return step.index if run.has_succeeded(step) else ended
     return step.index if run.commands_before(ended) == step.number else ended
 
 
@@ -299,13 +301,26 @@ def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
         )
 
 
-def _call_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: bool) -> Iterator[str]:
+def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: bool) -> Iterator[str]:
     calls = [each for each in run.steps if each.index >= cut and each.code in CALLS and each not in undos]
     undone = range(min((run.index_after(each.issued_at.undo.block_after) for each in undos), default=run.end), run.end)
     if anew := [each for each in calls if not run.finds_callee_again(each) and each.index not in undone]:
         yield f"{listed(anew)} would be called anew, with new references, so what it has done may be done twice"
-    if renews and (found := [each for each in calls if run.finds_callee_again(each) and run.has_succeeded(each)]):
-        yield f"{listed(found)} has a key, so it may return its earlier result although its work was undone"
+    if renews and (found := [each for each in calls if run.finds_callee_again(each)]):
+        callees = ", ".join(map(run.callee_of, found[:_NAMES_SHOWN_MAX]))
+        yield (
+            f"{listed(found)} has a key, so it would find its earlier callee and not do its work again; if that work "
+            f"was undone, first purge {callees}"
+        )
+    done = [each for each in run.steps if each.index in undone and each not in undos and run.has_succeeded(each)]
+    unmatched = {number for each in undos for number in each.issued_at.undo.steps_not_undone}
+    lasting = [
+        each
+        for each in done
+        if (each.message.result_completion_id in unmatched if each.code == M.RUN else len(done) > len(undos))
+    ]
+    if lasting:
+        yield f"{listed(lasting)} would run again with new references, and may not have been undone"
 
 
 def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry]) -> Iterator[str]:

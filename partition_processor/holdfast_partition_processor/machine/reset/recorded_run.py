@@ -133,11 +133,11 @@ class RecordedRun:
     def undos_dropped_at(self, index: int) -> list[Entry]:
         """Return the undos of the sagas whose failure is forgotten if the journal is cut before ``index``.
 
-        A cut at a saga's first undo, or later, lets the saga go on undoing."""
+        If its first undo is kept, the saga must go on undoing, or the replay fails."""
         first_undo: dict[int, int] = {}
         for each in self.undos:
             first_undo.setdefault(each.issued_at.undo.began_after, each.index)
-        return [each for each in self.undos if first_undo[each.issued_at.undo.began_after] > index]
+        return [each for each in self.undos if first_undo[each.issued_at.undo.began_after] >= index]
 
     def start_of_undone(self, undo: Entry) -> int:
         """Return the index from which the work of this undo is done again, with a new reference if it has one."""

@@ -224,6 +224,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         membership=None if row.status is Status.COMPLETED else row.membership,
         origin=waits.origin_after_reset(context, row),
         resets=(*row.resets, record),
+        replaced_run=row.replaced_run,
         updates=row.updates,
         rerun_index=row.rerun_index,
     )

@@ -48,6 +48,7 @@ class InvocationInfo:
     deployment: str | None
     """The id of the deployment that it is pinned to."""
     created_at: datetime
+    """When it was accepted, or last reset."""
     scheduled_for: datetime | None
     """The end of its delay."""
     next_retry_at: datetime | None

@@ -56,8 +56,9 @@ def _name_targets(given: dict[str, Any]) -> None:
 
 
 def _texts(name: str, value: object) -> list[str]:
-    is_list = name in REPEATABLE and isinstance(value, Iterable) and not isinstance(value, str | bytes | Mapping)
-    values = list(cast("Iterable[object]", value)) if is_list else [value]
+    values = [value]
+    if name in REPEATABLE and isinstance(value, Iterable) and not isinstance(value, str | bytes | Mapping):
+        values = list(cast("Iterable[object]", value))
     if not values:
         raise _empty(name)
     for each in values:

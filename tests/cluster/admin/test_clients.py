@@ -54,7 +54,9 @@ async def test_tokens_limit_the_clients_and_changes_are_audited(live):
             handle.kill()
             assert (handle.status().status, refusal(limited.pause, own)) == ("failed", 409)
             assert (refusal(reader.reset, own), refusal(limited.reset, foreign)) == (403, 404)
-            assert handle.reset(on="keep").earlier_run_id in limited.status(own).earlier_runs
+            earlier = handle.reset(on="keep").earlier_run_id
+            assert limited.status(own).earlier_runs == (earlier,)
+            assert [info.id for info in reader.invocations(where=f"earlier_run_of = '{own}'")] == [earlier]
 
     await asyncio.to_thread(manage)
     records = (await live.ok("GET", "/audit?caller=bob"))["records"]

@@ -140,9 +140,9 @@ async def play(seed: int, kind: type[Rig]) -> World:
             await client.call(app.relay, key, values)
             return
         for value in values:
-            receipts = [await client.publish(numbered[key], value, idempotency_key=str(value)) for _ in range(2)]
-            assert len(receipts[0].handlers) == 2
-            assert receipts[0].handlers == receipts[1].handlers
+            handlers = (await client.publish(numbered[key], value, idempotency_key=str(value))).handlers
+            assert len({each.id for each in rig.invocations()}.intersection(handlers.values())) == 2, "both exist"
+            assert (await client.publish(numbered[key], value, idempotency_key=str(value))).handlers == handlers
 
     async def end(reader: Reader, how: str) -> None:
         reader.ending = how

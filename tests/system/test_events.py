@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -12,6 +13,7 @@ from examples.demo.client import Client
 from examples.demo.cluster import Machine, serving
 from holdfast import SyncClient
 from tests.system.events_app import booked, collect, paid
+from tests.waiting import eventually
 
 SECONDS_MAX = 120.0
 KEYS, COUNT = ("a/1", "b", "c", "d"), 12
@@ -35,14 +37,17 @@ def test_each_event_arrives_once_although_a_node_is_killed(tmp_path: Path) -> No
         )
         first = http.request("POST", "/holdfast/events/order.paid/a%2F1", 0, idempotency_key="zero").json()
 
+        def booked_now(key: str) -> list[int]:
+            return client.call(booked[key], idempotency_key=uuid4().hex)
+
         def publish(key: str) -> list[int]:
             assert client.publish(paid[key], 0, idempotency_key="zero").previously_accepted == (key == KEYS[0])
             for number in range(1, COUNT):
                 if (key, number) == (KEYS[0], 3):
                     cluster.nodes[0].kill()
                 last = client.publish(paid[key], number)
-            client.attach(last.handlers["ledger/book"])
-            return client.call(booked[key], idempotency_key="once")
+            assert list(last.handlers) == ["ledger/book"]
+            return eventually(lambda: (found := booked_now(key))[-1:] == [COUNT - 1] and found, "all are booked")
 
         assert list(first["handlers"]) == ["ledger/book"]
         expected = [list(range(COUNT))] * len(KEYS)

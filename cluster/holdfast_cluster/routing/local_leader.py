@@ -14,6 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.routing import ingress_error
@@ -50,9 +51,19 @@ from holdfast_partition_processor.machine.invocation.retention import (
     purge_due_ms,
 )
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
-from holdfast_partition_processor.model.command import Command, HandlerType, Ingest, Invoke, NotifySignal, Target
+from holdfast_partition_processor.model.command import (
+    Command,
+    HandlerType,
+    Ingest,
+    Invoke,
+    NotifySignal,
+    PublishEvent,
+    Target,
+)
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import size_of
+from holdfast_proto.events import Receipt
+from holdfast_proto.identifiers import decode_invocation_id
 
 logger = logging.getLogger(__name__)
 
@@ -225,7 +236,10 @@ class LocalLeader(RequestHolder):
         """Handle the reply that applying the request's command produced: respond, or wait for the result."""
         question, request.number = request.question, 0
         if isinstance(question, Submit):
-            self._answer(request, Replied(reply.outcome, reply.detail))
+            if type(question.command) is PublishEvent and reply.outcome is Outcome.DONE:
+                self._send_receipt(request, reply)
+            else:
+                self._answer(request, Replied(reply.outcome, reply.detail))
             return
         assert isinstance(question, (StartCall, StartSend)), "other questions ask for no reply"
         previously = reply.outcome is not _ACCEPTED
@@ -247,6 +261,17 @@ class LocalLeader(RequestHolder):
                 row = self.processor.invocation(request.id)
                 execute_at_ms = row.execute_at_ms if row is not None else 0
             self._answer(request, Accepted(previously, execute_at_ms))
+
+    def _send_receipt(self, request: Request, reply: Reply) -> None:
+        """Respond to a publisher once its subscribers' invocations exist, so that it can use their ids at once."""
+        token = request.state = object()
+
+        def respond() -> None:
+            if request.holder is self and request.state is token:
+                self._answer(request, Replied(reply.outcome, reply.detail))
+
+        ids = msgspec.json.decode(reply.detail, type=Receipt).handlers.values()
+        self.processor.when_created(map(decode_invocation_id, ids), respond)
 
     def completed(self, request: Request, result: InvocationCompleted) -> None:
         """Respond with the result of the invocation that the request waits for."""

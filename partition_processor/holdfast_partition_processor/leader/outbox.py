@@ -7,7 +7,7 @@ describes how the target applies each message once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader.ordered_sender import Courier, OrderedSender
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Ingest, Invoke, Message, OutboxShipped
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.tables import Storage
 
 IN_FLIGHT_MAX = 256
@@ -28,6 +29,8 @@ REPORT_PAUSE_SECONDS = 0.25
 deletes. After a longer pause, more of the rows would be written to the tables' file before they are deleted."""
 UNREPORTED_BYTES_MAX = 256 * 1024
 """Acknowledged rows of this size end the pause, because they cost more to write than to delete."""
+DELIVERY_SECONDS_MAX = 3.0
+"""How long `Outbox.when_delivered` waits for a partition, which may have no leader."""
 
 
 class Outbox:
@@ -52,6 +55,7 @@ class Outbox:
         self._reported_bytes = 0  # The senders' `durable_bytes` at the last report.
         self._pause_ends_at = 0.0  # In the event loop's time.
         self._report_timer: asyncio.TimerHandle | None = None
+        self._watchers: dict[Callable[[], None], tuple[set[int], int]] = {}  # Their targets, and the last sequence.
         self._closed = False
 
     def start(self) -> None:
@@ -62,6 +66,45 @@ class Outbox:
     def ship(self, target: int, sequence: int, message: Message) -> None:
         """Send a row that was just added to the table."""
         self._sender(target).send(self._ingest(sequence, message))
+
+    def when_delivered(self, targets: Iterable[int], done: Callable[[], None]) -> None:
+        """Call ``done`` once these partitions have applied all messages so far, or after `DELIVERY_SECONDS_MAX`."""
+        last = self._storage.get(t.META, b"", OUTBOX_COUNTER) or 0
+        pending = {target for target in targets if not self._has_applied(target, last)}
+        if not pending:
+            done()
+            return
+
+        def end() -> None:
+            overdue.cancel()
+            del self._watchers[end]
+            done()
+
+        overdue = self._loop.call_later(DELIVERY_SECONDS_MAX, end)
+        self._watchers[end] = pending, last
+
+    def _has_applied(self, target: int, last: int) -> bool:
+        sender = self._senders.get(target)
+        first = ((0 if sender is None else sender.acknowledged) + 1).to_bytes(8, "big")
+        unacknowledged = self._storage.scan(t.OUTBOX, target.to_bytes(2, "big"), first, limit=1)
+        return all(int.from_bytes(key, "big") > last for key, _ in unacknowledged)
+
+    def _on_durable(self, target: int, sequence: int) -> None:
+        if self._watchers:
+            self._tell_watchers(target)
+        self._schedule_report()
+
+    def _tell_watchers(self, target: int) -> None:
+        ended = []
+        for end, (pending, last) in self._watchers.items():
+            if target in pending:
+                if not self._has_applied(target, last):
+                    break  # Later watchers wait for later messages.
+                pending.remove(target)
+                if not pending:
+                    ended.append(end)
+        for end in ended:
+            end()
 
     def close(self) -> None:
         self._closed = True
@@ -79,7 +122,7 @@ class Outbox:
                 partial(self._read_rows, target),
                 window_max=IN_FLIGHT_MAX,
                 bytes_max=IN_FLIGHT_BYTES_MAX,
-                on_durable=self._schedule_report,
+                on_durable=partial(self._on_durable, target),
             )
         return sender
 
@@ -94,7 +137,7 @@ class Outbox:
             message = replace(message, delay_ms=left_ms) if left_ms > 0 else replace(message, execute_at_ms=0)
         return Ingest(self._partition, sequence, message)
 
-    def _schedule_report(self, sequence: int) -> None:
+    def _schedule_report(self) -> None:
         if self._report_timer is None and not self._closed:
             self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader import outbox
 from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, Outbox
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Kill, NotifySignal, OutboxShipped, Target
-from holdfast_partition_processor.model.tables import OUTBOX
+from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.tables import META, OUTBOX
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.partition_processor.leader.test_ordered_sender import FakeTarget
 from tests.waiting import until
@@ -143,3 +145,20 @@ async def test_a_deposed_leader_ships_nothing_more() -> None:
     await until(lambda: bool(refused))
     f.ship()
     assert f.target.received == [1]
+
+
+async def test_a_watcher_is_told_when_the_messages_before_it_are_applied_or_overdue(monkeypatch):
+    f, told = Fixture(), []
+    for name in ("first", "second"):
+        f.ship()
+        f.storage.put(META, b"", OUTBOX_COUNTER, f.sequence)
+        f.outbox.when_delivered([TARGET, SOURCE], partial(told.append, name))
+    f.outbox.when_delivered([SOURCE], partial(told.append, "local"))
+    assert told == ["local"]
+    f.target.commit(1)
+    assert told == ["local", "first"]
+    monkeypatch.setattr(outbox, "DELIVERY_SECONDS_MAX", 0)
+    f.outbox.when_delivered([TARGET], partial(told.append, "overdue"))
+    await until(lambda: "overdue" in told)
+    f.target.commit(1)
+    assert told == ["local", "first", "overdue", "second"]

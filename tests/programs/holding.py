@@ -73,8 +73,14 @@ class World:
         match program:
             case ["hold", name, timeout, body]:
                 block = str(ctx.uuid())
-                async with ctx.hold(Limit(SIZES[name], name), timeout=timeout) as index:
-                    await self._run(ctx, ["sequence", ["step", 0], body, ["step", 0]], [*claims, [name, index, block]])
+                try:
+                    async with ctx.hold(Limit(SIZES[name], name), timeout=timeout) as index:
+                        whole = ["sequence", ["step", 0], body, ["step", 0]]
+                        await self._run(ctx, whole, [*claims, [name, index, block]])
+                except TerminalError as error:
+                    if error.code not in (408, 409, 500):  # Above all, no deadlock may be reported.
+                        self.problems.append(f"{error.code} {error}")
+                    raise
             case ["step", seconds]:
                 await ctx.run(self._work, claims, seconds)
             case ["flaky", seconds]:
@@ -106,9 +112,8 @@ class World:
                     await self._run(ctx, body, claims)
                 except Cancelled:
                     raise
-                except TerminalError as error:
-                    if error.code not in (408, 409, 500):
-                        self.problems.append(f"{error.code} {error}")
+                except TerminalError:
+                    return
             case ["undo", body, afterwards]:
                 try:
                     await self._run(ctx, body, claims)

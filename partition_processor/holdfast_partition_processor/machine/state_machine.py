@@ -59,6 +59,7 @@ from holdfast_partition_processor.machine.jobs import (
     apply_run_job_item,
 )
 from holdfast_partition_processor.machine.journal.effects import apply_attempt_failed, apply_effects
+from holdfast_partition_processor.machine.limits.deadlocks import apply_end_deadlock, apply_find_deadlock
 from holdfast_partition_processor.machine.limits.hold_release import (
     apply_keep_hold,
     apply_release_permits,
@@ -193,6 +194,8 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.LendHold: apply_lend_hold,
     c.ReturnHold: apply_return_hold,
     c.KeepHold: apply_keep_hold,
+    c.FindDeadlock: apply_find_deadlock,
+    c.EndDeadlock: apply_end_deadlock,
     c.ReleasePermits: apply_release_permits,
     c.SetPartitionPaused: apply_set_paused,
     c.PublishEvent: topics.apply_publish,

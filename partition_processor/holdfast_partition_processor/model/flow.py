@@ -178,6 +178,8 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     wake_ms: int = 0  # The due time of the limit's timer; 0 if it has none.
     paused_until_ms: int = 0  # Until then nothing that counts toward a rate starts, because a step has asked for it.
     held: bytes = b""  # A bit for each index that a hold has, in little-endian order.
+    search_ms: int = 0  # The due time of the next search for a deadlock of its holders; 0 if none is planned.
+    searches_until_ms: int = 0  # No search is planned after this time.
 
     @property
     def limit(self) -> Limit:

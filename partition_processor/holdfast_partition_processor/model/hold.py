@@ -9,6 +9,8 @@ since a checkpoint uses them again.
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import msgspec
 
 INDEXES_MAX = 100_000
@@ -62,3 +64,29 @@ class Holder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: bytes
     ticket: int
     since_ms: int
+
+
+class NodeKind(IntEnum):
+    """The numbers are stored."""
+
+    INVOCATION = 1
+    HOLDER = 2  # `number` is the ticket.
+    LIMIT = 3  # `waiter` and `number` name the request in its queue.
+    GATHERING = 4  # `waiter` is the member.
+
+
+class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Something that is waited for; see `machine.limits.deadlocks`."""
+
+    kind: NodeKind
+    id: bytes
+    waiter: bytes = b""
+    number: int = 0
+
+
+class Victim(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+    """A wait whose failure would end a deadlock. The greatest is chosen, so that all searches agree."""
+
+    since_ms: int
+    id: bytes
+    ticket: int = 0  # That of a waiting hold; 0 for a call that has not started.

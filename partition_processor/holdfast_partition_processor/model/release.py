@@ -49,7 +49,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.SetPartitionPaused, c.SettleLimit,
     ),
     4: (
-        c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold, c.KeepHold,
+        c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold, c.KeepHold, c.FindDeadlock, c.EndDeadlock,
         c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent, c.RefuseCall,
         c.SetVersionUse, c.MoveInvocation,
         c.ResetInvocation, c.ResetCallee,

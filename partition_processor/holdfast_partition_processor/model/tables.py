@@ -460,6 +460,7 @@ class TimerKind(IntEnum):
     EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.
     EXPIRE_EVENTS = 25  # The id starts with a topic's.
     EXPIRE_EVENT_RECORD = 26  # The id is a cursor's or a publication's.
+    DEADLOCK = 31  # The id is a limit's, whose holders are searched for a deadlock.
     EXPIRE_PROMISE = 14  # The id is a hash of the promise's key; see `machine.objects.promises`.
 
 

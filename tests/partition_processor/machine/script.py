@@ -38,7 +38,7 @@ from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
-from holdfast_partition_processor.model.hold import FIRST_TICKET
+from holdfast_partition_processor.model.hold import FIRST_TICKET, Node, NodeKind
 from holdfast_partition_processor.model.ids import (
     event_id,
     gathering_id,
@@ -566,6 +566,12 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
         world.id_of(words[0]), int(words[1]), Verdict[words[2]], world.id_of(words[0])
     ),
     "keep-hold": lambda world, words: c.KeepHold(*map(world.id_of, words)),
+    "find-deadlock": lambda world, words: c.FindDeadlock(
+        world.id_of(words[0]), words[1], (Node(NodeKind.INVOCATION, world.id_of(words[0])),)
+    ),
+    "end-deadlock": lambda world, words: c.EndDeadlock(
+        world.id_of(words[0]), words[1], 0, FIRST_TICKET + int(words[2])
+    ),
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),

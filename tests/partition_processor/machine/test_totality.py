@@ -13,7 +13,7 @@ from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
-from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest
+from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest, Node, NodeKind, Victim
 from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
@@ -231,6 +231,14 @@ message_commands = st.one_of(
     ),
     st.builds(c.LeaveGathering, ids, members, st.none() | failures),
     st.builds(c.GatheringVerdict, ids, small, st.sampled_from(Verdict), ids, bodies, st.none() | failures),
+    st.builds(
+        c.FindDeadlock,
+        ids | limit_ids,
+        texts,
+        st.lists(st.builds(Node, st.sampled_from(NodeKind), ids | limit_ids, ids, numbers), max_size=2).map(tuple),
+        victim=st.none() | st.builds(Victim, numbers, ids, tickets),
+    ),
+    st.builds(c.EndDeadlock, ids, texts, numbers, st.just(0) | tickets),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),

@@ -81,6 +81,8 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.LendHold: "lend-hold ",
         c.ReturnHold: "return-hold ",
         c.KeepHold: "keep-hold ",
+        c.FindDeadlock: "find-deadlock ",
+        c.EndDeadlock: "end-deadlock ",
         c.SettleLimit: "settle-limit ",
         c.ReleasePermits: "release-permits ",
         c.SetPartitionPaused: "pause-partition",

@@ -287,8 +287,8 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
     """Suspend until an awaited notification is in the journal, or start a new attempt if one already is."""
     note_detached_steps(update, may_run=False)
-    if update.row.holds:
-        hold_release.steps_ended(context, update)
+    if update.row.holds or (update.row.flow is not None and update.row.flow.held):  # `is_under_holds`
+        hold_release.suspended(context, update)
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
     elif (left := suspension.remaining(context, update, waiting)) is None:
@@ -499,6 +499,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
         for callee in callees(context.storage, update.id):
             context.send(Kill(callee, parent=update.id))
     left_calls.kill_all(context, update)
+    hold_release.await_unknown_batch(context, update.row)
     finish(context, update, None, KILLED)
 
 

@@ -8,7 +8,7 @@ from holdfast_partition_processor.machine.gathering import gatherings, members
 from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
-from holdfast_partition_processor.machine.limits import holds, permits
+from holdfast_partition_processor.machine.limits import deadlocks, holds, permits
 from holdfast_partition_processor.machine.objects import promises, state_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, TimerFired
@@ -75,6 +75,9 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         return
     if kind is TimerKind.EXPIRE_PROMISE:
         promises.end_term(context, command.timer)
+        return
+    if kind is TimerKind.DEADLOCK:
+        deadlocks.on_timer(context, invocation_id, due_ms)
         return
     if kind is TimerKind.HOLD:
         holds.on_timer(context, invocation_id, extra)

@@ -23,8 +23,10 @@ from holdfast_partition_processor.machine.limits import permits, retained_permit
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.gathering import MemberPhase, Membership
 from holdfast_partition_processor.model.hold import Hold, LeftHold
-from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
@@ -68,16 +70,23 @@ def step_ended(context: ApplyContext, update: InvocationUpdate, step: int) -> No
             release(context, update, hold, replace(hold, awaited=tuple([n for n in hold.awaited if n != step])))
 
 
-def steps_ended(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Handle a suspension. No step runs then, so those without a result were given up, and will never have one."""
+def suspended(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Handle a suspension. No step runs then, so those without a result were given up, and will never have one.
+
+    The wait may also close a cycle, so the limits are told."""
     for hold in update.row.holds:
         if hold.awaited:
             release(context, update, hold, replace(hold, awaited=()))
+    of_callers = () if update.row.flow is None else update.row.flow.held
+    for name in dict.fromkeys((*of_callers, *(hold.name for hold in update.row.holds))):
+        context.send(c.FindDeadlock(limit_id(name)))
 
 
 def end_all(context: ApplyContext, update: InvocationUpdate, *, keeps_borrowed: bool = False) -> None:
     """End the holds of an invocation that is about to complete or to take a checkpoint, and still has its journal."""
     calls = [(callee, numbers) for callee, numbers, has_result in _calls(context, update) if not has_result]
+    if (batch := _batch_of(update.row.membership)) is not None:
+        calls.append((batch, []))
     users = [callee for callee, _ in calls]
     if any(True for _ in retained_permits.running_steps(context.storage, update.id)):
         users.append(update.id)
@@ -101,6 +110,20 @@ def await_detached_steps(context: ApplyContext, update: InvocationUpdate) -> Non
     row = update.row
     if (row.may_have_detached_steps or row.detached_until_ms) and retained_permits.has_open_step(context, update):
         retained_permits.note_unwatched_steps(context, update.id)
+
+
+def await_unknown_batch(context: ApplyContext, row: Invocation) -> None:
+    """Keep the holds over an item that is killed while its batch, in another partition, may just have started."""
+    member, rule = row.membership, None if row.flow is None else row.flow.gather
+    if member is None or member.phase is not MemberPhase.WAITING or rule is None or not rule.batch:
+        return
+    if row.is_under_holds and partition_of_id(member.gathering, context.partitions) != context.partition:
+        retained_permits.note_unwatched_steps(context, row.id)
+
+
+def _batch_of(membership: Membership | None) -> bytes | None:
+    """Return the run that processes an item of a batch, and goes on even if the item is killed."""
+    return membership.other if membership is not None and membership.phase is MemberPhase.IN_BATCH else None
 
 
 def _calls(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[bytes, list[int], bool]]:

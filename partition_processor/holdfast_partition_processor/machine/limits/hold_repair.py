@@ -45,7 +45,7 @@ def repair_holds(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Ho
     claims: list[tuple[bytes, Hold]] = []
     requests: list[tuple[int, HoldMessage]] = []
     unclaimed = {(limit, at): holder for storage in partitions for limit, at, holder in _holders(storage)}
-    has_holds = bool(unclaimed) or any(storage.get(t.META, b"", holds.TICKETS) for storage in partitions)
+    has_holds = bool(unclaimed) or any(storage.get(t.META, b"", holds.TICKETS) is not None for storage in partitions)
     for number, storage in enumerate(partitions):
         if has_holds:
             storage.put(t.META, b"", holds.TICKETS, (storage.get(t.META, b"", holds.TICKETS) or 0) + TICKETS_SKIPPED)

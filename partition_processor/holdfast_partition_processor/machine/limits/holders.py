@@ -13,6 +13,10 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.hold import INDEXES_MAX, WAITERS_MAX, Holder, HoldRequest
 
+SEARCH_INTERVAL_MS = 20_000
+SEARCHES_MS = 300_000
+"""How long searches go on after a wait has begun. The others in a cycle count as waiting only once suspended."""
+
 
 def free_index(state: LimitState, request: HoldRequest) -> int | None:
     """Return the lowest free index that the request accepts, or None."""
@@ -43,6 +47,18 @@ def release(context: ApplyContext, state: LimitState, command: c.ReleaseHold) ->
 def with_index(state: LimitState, index: int, *, is_held: bool) -> LimitState:
     bits = int.from_bytes(state.held, "little") & ~(1 << index) | is_held << index
     return replace(state, held=bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
+
+
+def plan_searches(context: ApplyContext, limit: bytes, state: LimitState) -> LimitState:
+    """Return the row of a limit whose holders are to be searched for a deadlock for a while; see `deadlocks`."""
+    state = replace(state, searches_until_ms=context.now_ms + SEARCHES_MS)
+    return state if state.search_ms else with_next_search(context, limit, state)
+
+
+def with_next_search(context: ApplyContext, limit: bytes, state: LimitState) -> LimitState:
+    due_ms = t.clamp_time(context.now_ms + SEARCH_INTERVAL_MS)
+    context.set_timer(due_ms, t.timer(t.TimerKind.DEADLOCK, limit))
+    return replace(state, search_ms=due_ms)
 
 
 def unknown_limit(state: LimitState) -> c.Failure | None:

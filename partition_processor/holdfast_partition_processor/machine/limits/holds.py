@@ -11,6 +11,7 @@ A wait also ends with its timeout, with ReleasePermit, and with the invocation.
 
 A call that is made under a hold has the limit in `Flow.held`, and so have that callee's calls. Such an invocation is
 refused whatever would queue for the same limit, because its caller may have the last permit.
+`deadlocks` finds the longer cycles.
 """
 
 from __future__ import annotations
@@ -172,10 +173,14 @@ def on_timer(context: ApplyContext, invocation_id: bytes, number: int) -> None:
     update = load(context, invocation_id)
     hold = None if update is None else _hold_of(update, number)
     if update is not None and hold is not None and hold.index is None:
-        hold_release.withdraw(context, update, hold)
         waited = format_duration(hold.expires_ms - hold.since_ms)
-        _fail(context, update, number, c.Failure(408, f"the limit {hold.name} had no free permit within {waited}"))
-        lifecycle.save_and_wake(context, update)
+        fail_wait(context, update, hold, c.Failure(408, f"the limit {hold.name} had no free permit within {waited}"))
+
+
+def fail_wait(context: ApplyContext, update: InvocationUpdate, hold: Hold, failure: c.Failure) -> None:
+    hold_release.withdraw(context, update, hold)
+    _fail(context, update, hold.number, failure)
+    lifecycle.save_and_wake(context, update)
 
 
 def apply_lend_hold(context: ApplyContext, command: c.LendHold) -> None:

@@ -189,7 +189,7 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
     if _can_grant(context, state, request):
         context.storage.put(t.LIMITS, b"", request.id, _with_permit_granted(context, state, request))
         return True
-    queued = context.storage.get(t.LIMIT_POSITIONS, request.id, _waiter_key(request.requester, request.step))
+    queued = context.storage.get(t.LIMIT_POSITIONS, request.id, waiter_key(request.requester, request.step))
     if queued is None:  # Otherwise it is still queued from an earlier request.
         state = _enqueue(context, state, request)
     _store(context, request.id, state)
@@ -199,7 +199,7 @@ def _grant_or_enqueue(context: ApplyContext, request: c.TakeLimit) -> bool:
 def _take_hold(context: ApplyContext, request: c.TakeLimit, hold: HoldRequest) -> None:
     """Grant a hold its permit, queue it, or refuse it."""
     limit, state = request.id, _state(context, request)
-    if context.storage.get(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step)) is not None:
+    if context.storage.get(t.LIMIT_POSITIONS, limit, waiter_key(request.requester, request.step)) is not None:
         return
     index, refusal = holders.free_index(state, hold), holders.unknown_limit(state)
     if refusal is None and index is not None and _can_grant(context, state, request):
@@ -245,7 +245,7 @@ def apply_leave_limit(context: ApplyContext, command: c.LeaveLimit) -> None:
     if state is None:
         return
     if command.requester:
-        position = context.storage.get(t.LIMIT_POSITIONS, command.id, _waiter_key(command.requester, command.step))
+        position = context.storage.get(t.LIMIT_POSITIONS, command.id, waiter_key(command.requester, command.step))
         if position is None:
             return  # The permit has been granted meanwhile, and will be released on arrival.
         waiter = context.storage.get(t.LIMIT_QUEUE, command.id, position)
@@ -370,7 +370,7 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
     context.storage.put(t.LIMITS, b"", limit, state)
 
 
-def _waiter_key(requester: bytes, step: int) -> bytes:
+def waiter_key(requester: bytes, step: int) -> bytes:
     return requester + step.to_bytes(8, "big") if 0 < step < 1 << 64 else requester
 
 
@@ -414,7 +414,9 @@ def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> 
     position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
     waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight, request.hold)
     context.storage.put(t.LIMIT_QUEUE, limit, position, waiter)
-    context.storage.put(t.LIMIT_POSITIONS, limit, _waiter_key(request.requester, request.step), position)
+    context.storage.put(t.LIMIT_POSITIONS, limit, waiter_key(request.requester, request.step), position)
+    if state.held:
+        state = holders.plan_searches(context, limit, state)
     return replace(state, waiting=state.waiting + 1, last=number)
 
 
@@ -427,4 +429,4 @@ def _dequeue(context: ApplyContext, limit: bytes, position: bytes, waiter: Waite
     else:
         context.storage.put(t.LIMIT_FAIR_SHARES, limit, waiter.key, replace(share, waiting=share.waiting - 1))
     context.storage.delete(t.LIMIT_QUEUE, limit, position)
-    context.storage.delete(t.LIMIT_POSITIONS, limit, _waiter_key(waiter.id, waiter.step))
+    context.storage.delete(t.LIMIT_POSITIONS, limit, waiter_key(waiter.id, waiter.step))

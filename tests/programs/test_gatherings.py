@@ -151,7 +151,8 @@ async def play(seed: int, kind: type[Rig]) -> World:
             except TerminalError as error:
                 call.outcome = "superseded" if "superseded_by" in error.metadata else f"error {error.code}"
         for processor in rig._node.processors.values():
-            assert rows_of(processor.storage, t.GATHERINGS) + rows_of(processor.storage, t.BATCH_ITEMS) == []
+            for table in (t.GATHERINGS, t.BATCH_ITEMS, t.LEFT_MEMBERS):
+                assert rows_of(processor.storage, table) == []
 
     try:
         acting = asyncio.create_task(asyncio.wait_for(act(), 3 * QUIET_SECONDS))
@@ -191,6 +192,7 @@ def check_single_runs(world: World) -> None:
                 assert ("undo", number) in world.events
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [Rig, DividingRig], ids=["restarted", "restored"])
 @short_and_long("seeds", 2, 40)

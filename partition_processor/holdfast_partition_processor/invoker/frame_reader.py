@@ -359,7 +359,7 @@ class FrameReader(msgspec.Struct, eq=False):
             frame = replace(frame, resolved=ResolvedCall(target, flow=flow))
         if message.thread_runs:
             row = self.invocation
-            if not (row.permits_held or row.steps or row.is_under_holds or self._has_step_limits):
+            if not (row.permits_held or row.steps or row.excludes_others or self._has_step_limits):
                 return None  # There is no permit to retain.
             received.running_threads.append(message.step)
         return frame

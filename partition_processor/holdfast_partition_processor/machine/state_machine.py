@@ -29,7 +29,7 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_version_use,
 )
 from holdfast_partition_processor.machine.events import topics
-from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave
+from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave, apply_update_rules
 from holdfast_partition_processor.machine.gathering.verdicts import apply_verdict
 from holdfast_partition_processor.machine.invocation.calls import (
     apply_attach,
@@ -76,7 +76,7 @@ from holdfast_partition_processor.machine.limits.permits import (
     serve_freed_limits,
 )
 from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
-from holdfast_partition_processor.machine.limits.rules import apply_update_rules, read_rules
+from holdfast_partition_processor.machine.limits.rules import read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.reset.reset import apply_reset, apply_reset_callee

@@ -103,6 +103,8 @@ class LimitRules(msgspec.Struct, frozen=True, array_like=True):
     """The numbers in the latest code, by name or by template."""
     handlers: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """For every ``service/handler``, the names and templates of the limits that its code puts it under."""
+    gatherings: tuple[tuple[str, bool, str], ...] = ()
+    """For each ``service/handler`` that gathers its calls: whether into batches, and its option ``per``."""
 
 
 class StepDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -158,6 +158,8 @@ def required_format(command: c.Command) -> int:
             return HOLDS_FORMAT
         case c.TakeLimit(weight=int()) | c.LimitTaken(weight=int()):
             return 3
+        case c.UpdateLimitRules(rules=rules) if rules.gatherings:
+            return GATHERINGS_FORMAT
         case c.Ingest(message=message):
             return required_format(message)
         case c.RestartInvocation(calls=calls):

@@ -53,6 +53,7 @@ EVENT_WAITS         topic id                 receiver, completion id u32     Awa
 EVENT_CURSORS       b""                      topic id, receiver              Cursor
 EVENT_PUBLICATIONS  b""                      partition key, event id         Publication
 GATHERINGS          b""                      gathering id                    Gathering
+LEFT_MEMBERS        invocation id            ticket                          LeaveGathering, until its threads end
 BATCH_ITEMS         gathering id             invocation id, ticket           BatchItem of the open batch
                     or id of a batch's run   position u32                    BatchItem
 JOBS                b""                      job id                          Job
@@ -84,6 +85,7 @@ from holdfast_partition_processor.model.command import (
     Failure,
     HandlerOptions,
     JoinGathering,
+    LeaveGathering,
     Message,
     ResponseSink,
 )
@@ -201,13 +203,14 @@ class Gathering(msgspec.Struct, frozen=True, array_like=True, gc=False):
     latest: JoinGathering  # Without its input. Its rule applies, so a deployment reaches the calls that wait.
     first_ms: int = 0  # Since when calls have been waiting.
     timer_ms: int = 0  # When they are due, or the idle row is deleted; 0 without a timer.
-    # The next three are unused for a batch, and the last three for all else.
+    # The next three are unused for a batch, and the three after them for all else.
     waiting: Member | None = None
     running: Member | None = None
     is_cancelling: bool = False  # Whether `running` was told to stop.
     items: int = 0
     item_bytes: int = 0
     arrivals: int = 0
+    free_at_ms: int = 0  # Set if `running` has ended and left threads: when to stop waiting for them.
 
 
 class Division(Enum):
@@ -309,6 +312,7 @@ AUDIT: Table[AuditRecord] = Table("audit", AuditRecord, Division.CATALOG)
 AUDIT_INDEX: Table[bytes] = Table("audit_index", bytes, Division.CATALOG)
 STEP_RECORDS: Table[StepRecord] = Table("step_records", StepRecord, Division.GROUP_SORTABLE)
 GATHERINGS: Table[Gathering] = Table("gatherings", Gathering, Division.SUB_ID)
+LEFT_MEMBERS: Table[LeaveGathering] = Table("left_members", LeaveGathering, Division.GROUP_ID)
 BATCH_ITEMS: Table[BatchItem] = Table("batch_items", BatchItem, Division.GROUP_ID)
 RUN_COUNTS: Table[bytes] = Table("run_counts", bytes, Division.ALL)
 PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps, Division.ALL)
@@ -321,7 +325,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     LIMIT_HOLDERS, LEFT_HOLDS,
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
-    GATHERINGS, BATCH_ITEMS,
+    GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
     RUN_COUNTS, PRODUCER_GAPS,
 )  # fmt: skip
@@ -454,7 +458,7 @@ class TimerKind(IntEnum):
     EXPIRE_STATE = 12  # The id is a hash of the value's key; see `state_expiry`.
     LIMIT = 9  # The id is a limit's, which may be able to grant permits again.
     EXPIRY = 10  # Expires an invocation that has not started. `extra` is the low 32 bits of its incarnation.
-    GATHERING = 20  # The id is a gathering's.
+    GATHERING = 20  # The id is a gathering's. `extra` is 1 if it ends the wait for a run's threads.
     DEADLINE = 13  # Stops an invocation that has not ended.
     HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for unwatched steps.
     EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.

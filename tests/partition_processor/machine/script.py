@@ -561,6 +561,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
         world.id_of(f"gathering of {words[0]}"),
         Member(world.id_of(words[0]), 1),
         c.Failure(409, "cancelled") if "withdraw" in words else None,
+        has_threads="threads" in words,
     ),
     "verdict": lambda world, words: c.GatheringVerdict(
         world.id_of(words[0]), int(words[1]), Verdict[words[2]], world.id_of(words[0])

@@ -229,7 +229,7 @@ message_commands = st.one_of(
     st.builds(
         c.JoinGathering, ids, members, st.builds(Stamp, small, numbers, small), targets, flows.filter(bool), bodies
     ),
-    st.builds(c.LeaveGathering, ids, members, st.none() | failures),
+    st.builds(c.LeaveGathering, ids, members, st.none() | failures, st.booleans()),
     st.builds(c.GatheringVerdict, ids, small, st.sampled_from(Verdict), ids, bodies, st.none() | failures),
     st.builds(
         c.FindDeadlock,

@@ -175,6 +175,33 @@ async def test_keys_that_differ_only_at_their_far_end_are_separate_and_a_missing
             await engine.send(index, "", "nowhere")
 
 
+async def test_the_values_of_a_key_do_not_run_into_each_other() -> None:
+    service = Service("pairs")
+
+    @service.handler(debounce="1s", per="{input.a}:{input.b}")
+    async def pair(ctx: Context, a: str, b: str) -> str:
+        return a
+
+    async with Engine([service]) as engine:
+        assert await outcomes([await engine.send(pair, "x:y", "z"), await engine.send(pair, "x", "y:z")]) == [
+            "x:y",
+            "x",
+        ]
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": "1s", "per": "{input.text}"}], ids=["removed", "another key"])
+async def test_a_waiting_call_is_not_overtaken_after_its_option_has_changed(options: dict[str, Any]) -> None:
+    changed = Service("app")
+    changed.handler(name="index", **options)(index.definition.function)
+    async with Engine(SERVICES) as engine:
+        await engine.send(index, "a", "older")
+        await engine.deploy([changed])
+        await engine.settle()
+        await engine.send(index, "a", "newer")
+        await engine.advance("1m")
+        assert done == ["older", "newer"]
+
+
 async def test_a_run_that_would_wait_for_its_own_successor_is_told_so() -> None:
     service = Service("recursive")
 
@@ -267,6 +294,34 @@ async def test_the_new_run_waits_for_the_thread_of_a_cancelled_step(name: str) -
         gate.set()
         assert await outcomes([old, new]) == ["error 409", None]
         assert done == ["begin old", "end old", "begin new", "end new"]
+
+
+@pytest.mark.parametrize("options", [{"cancel_running": True}, {"debounce": 0.001}], ids=["cancelling", "debounced"])
+async def test_the_new_run_waits_for_the_thread_of_a_killed_one(options: dict[str, Any]) -> None:
+    service, gate = Service("threads"), threading.Event()
+
+    def write(name: str) -> None:
+        note(f"begin {name}")
+        assert name != "old" or gate.wait(60)
+        note(f"end {name}")
+
+    @service.handler(**options)
+    async def work(ctx: Context, name: str) -> None:
+        await ctx.run(write, name)
+
+    async with Engine([service]) as engine:
+        old = await engine.send(work, "old")
+        result = asyncio.create_task(outcome(old))  # Time advances while the test waits for a result.
+        await until(lambda: done)
+        await old.kill()
+        new = await engine.send(work, "new")
+        [(_, row)] = engine._driver.node.storage.scan(t.GATHERINGS, b"")
+        assert row.free_at_ms
+        gate.set()
+        await until(lambda: not list(engine._driver.node.storage.scan_groups(t.LEFT_MEMBERS, b"")))
+        assert (await result, await outcome(new)) == ("error 409", None)
+        assert done == ["begin old", "end old", "begin new", "end new"]
+        assert engine.now.timestamp() * 1000 < row.free_at_ms
 
 
 async def test_a_cancelled_async_step_is_stopped_and_a_cancelled_callee_is_awaited() -> None:

@@ -300,7 +300,7 @@ def _update_cause(row: Invocation, storage: TableReader) -> Cause:
 
 
 def _gathering_cause(row: Invocation, gatherings: Gatherings) -> Cause:
-    held, rule = row.membership, row.flow and row.flow.gather
+    held, rule = row.membership, None if row.flow is None else row.flow.gather
     assert held is not None
     assert rule is not None
     if held.phase is MemberPhase.IN_BATCH:
@@ -308,6 +308,9 @@ def _gathering_cause(row: Invocation, gatherings: Gatherings) -> Cause:
         return Cause(text, row.modified_ms, leads_to=held.other)
     found = gatherings(held.gathering)
     if found is not None and found.running is not None and found.running.id != row.id and not found.timer_ms:
+        if found.free_at_ms:
+            text = f"it waits for the end of a thread that the call {encode_invocation_id(found.running.id)} has left"
+            return Cause(text, row.status_ms, f"it starts then, or at {format_time(found.free_at_ms)} at the latest")
         which = "which it has cancelled" if found.is_cancelling else "since two never run at once"
         text = f"it waits for the end of the earlier call {encode_invocation_id(found.running.id)}, {which}"
         return Cause(text, row.status_ms, leads_to=found.running.id)

@@ -10,8 +10,15 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import batches
+from holdfast_partition_processor.machine.limits import rules
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Failure, GatheringVerdict, JoinGathering, LeaveGathering
+from holdfast_partition_processor.model.command import (
+    Failure,
+    GatheringVerdict,
+    JoinGathering,
+    LeaveGathering,
+    UpdateLimitRules,
+)
 from holdfast_partition_processor.model.gathering import Member, Verdict
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.tables import Gathering, TimerKind
@@ -19,6 +26,11 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 REMEMBERED_MS = 60_000
 """How long an idle gathering remembers its latest call, to recognize an earlier one that is still on its way."""
+THREADS_WAIT_MS_MAX = 600_000
+"""Longest wait for the threads of a run that has ended, so that one that hangs does not block its key."""
+FLUSHED_MAX = 50_000
+"""Most gatherings that one deployment looks at, since one command does that. Any others keep their due times."""
+_THREADS_TIMER = 1
 WAITS_FOR_ITSELF = Failure(508, "the call can start only when its caller, which waits for it, has ended; send instead")
 
 
@@ -37,21 +49,52 @@ def apply_leave(context: ApplyContext, command: LeaveGathering) -> None:
         row = batches.remove(context, row, command)
     elif command.member == row.waiting:
         row = _set_timer(context, replace(row, waiting=None), 0)
-    elif command.member == row.running:
-        row = replace(row, running=None, is_cancelling=False)
+    elif command.member == row.running and not command.has_threads:
+        row = _without_run(context, row)
+    elif command.member == row.running and not row.free_at_ms:
+        row = replace(row, free_at_ms=t.clamp_time(context.now_ms + THREADS_WAIT_MS_MAX))
+        context.set_timer(row.free_at_ms, t.timer(TimerKind.GATHERING, command.id, _THREADS_TIMER))
     _save(context, _advance(context, row))
 
 
-def on_timer(context: ApplyContext, gathering: bytes) -> None:
+def on_timer(context: ApplyContext, gathering: bytes, extra: int) -> None:
     row = _load(context, gathering)
     assert row is not None, "a gathering and its timer are deleted together"
+    if extra == _THREADS_TIMER:
+        _save(context, _advance(context, _without_run(context, row)))
+        return
     row = replace(row, timer_ms=0)
     if row.items:
         _save(context, batches.close(context, row))
-    elif row.waiting is not None:
+    elif row.waiting is not None or row.running is not None:
         _save(context, _advance(context, row))
     else:
         context.storage.delete(t.GATHERINGS, b"", gathering)
+
+
+def apply_update_rules(context: ApplyContext, command: UpdateLimitRules) -> None:
+    """Store the rules, and end the wait of calls whose handler's later calls join other gatherings, or none.
+
+    Those would overtake them, and be overwritten by their older input.
+    """
+    before = context.limit_rules
+    rules.apply_update_rules(context, command)
+    if before is None or before is context.limit_rules:
+        return
+    handlers = {path for path, _, _ in set(before.rules.gatherings) - set(command.rules.gatherings)}
+    if not handlers:
+        return
+    for _, row in list(context.storage.scan(t.GATHERINGS, b"", limit=FLUSHED_MAX)):
+        target = row.latest.target
+        is_waiting = row.timer_ms > context.now_ms and (row.items or row.waiting is not None)
+        if is_waiting and f"{target.service}/{target.handler}" in handlers:
+            _save(context, _set_timer(context, row, max(context.now_ms, 1)))
+
+
+def _without_run(context: ApplyContext, row: Gathering) -> Gathering:
+    if row.free_at_ms:
+        context.drop_timer(row.free_at_ms, t.timer(TimerKind.GATHERING, row.latest.id, _THREADS_TIMER))
+    return replace(row, running=None, is_cancelling=False, free_at_ms=0)
 
 
 def _add_item(context: ApplyContext, row: Gathering, command: JoinGathering) -> Gathering:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.limits import retained_permits
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, JoinGathering, LeaveGathering
 from holdfast_partition_processor.model.gathering import Member, MemberPhase, Membership, Stamp
 from holdfast_partition_processor.model.ids import gathering_id
@@ -54,8 +56,26 @@ def leave(context: ApplyContext, row: Invocation) -> None:
     """Tell the gathering that a member has ended, unless it has no record of that member any more."""
     held = row.membership
     assert held is not None
-    if held.phase is not MemberPhase.IN_BATCH:
-        context.send(LeaveGathering(held.gathering, Member(row.id, held.ticket)))
+    if held.phase is MemberPhase.IN_BATCH:
+        return
+    message = LeaveGathering(held.gathering, Member(row.id, held.ticket))
+    if row.excludes_others and _has_threads(context, row.id):
+        context.storage.put(t.LEFT_MEMBERS, row.id, b"%d" % held.ticket, message)
+        message = replace(message, has_threads=True)
+    context.send(message)
+
+
+def thread_ended(context: ApplyContext, invocation_id: bytes) -> None:
+    """Let the next run start if this was the last thread that a member had left, as a killed one may."""
+    left = list(context.storage.scan(t.LEFT_MEMBERS, invocation_id))
+    if left and not _has_threads(context, invocation_id):
+        context.storage.delete_group(t.LEFT_MEMBERS, invocation_id)
+        for _, message in left:
+            context.send(message)
+
+
+def _has_threads(context: ApplyContext, invocation_id: bytes) -> bool:
+    return any(True for _ in retained_permits.running_steps(context.storage, invocation_id))
 
 
 def superseded(by: bytes) -> Failure:

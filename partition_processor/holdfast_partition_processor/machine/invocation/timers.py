@@ -86,7 +86,7 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         topics.on_timer(context, kind, invocation_id, extra)
         return
     if kind is TimerKind.GATHERING:
-        gatherings.on_timer(context, invocation_id)
+        gatherings.on_timer(context, invocation_id, extra)
         return
     if kind is TimerKind.LIMIT:
         permits.on_timer(context, invocation_id)

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.limits import permits, retained_permits
@@ -192,6 +193,7 @@ def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> N
     if command.is_unconfirmed and _may_run_under_hold(context, command):
         retained_permits.note_unwatched_steps(context, command.id)
     retained_permits.apply_release_permits(context, command)
+    members.thread_ended(context, command.id)
     for _, left in list(context.storage.scan(t.LEFT_HOLDS, command.id)):
         _pass_on_if_unused(context, command.id, left)
 

@@ -33,7 +33,7 @@ UNWATCHED_STEPS = (1 << 8 * STEP_BYTES) - 1
 def retain(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
     """Copy the permits under which ``step`` runs: those of its invocation, and its own."""
     names = _permits(update, step)
-    if not names and not update.row.is_under_holds:
+    if not names and not update.row.excludes_others:
         return
     for name in names:
         permits.send(context, c.RetainPermit(limit_id(name)))
@@ -46,7 +46,7 @@ def retain_for_kill(context: ApplyContext, update: InvocationUpdate) -> None:
     """Retain the permits of an invocation that is killed. A kill does not wait for the app, which may still be running
     a thread, even for a step whose command is not stored.
     """
-    if context.format >= 3 and (_permits(update, ALL_STEPS) or update.row.is_under_holds):
+    if context.format >= 3 and (_permits(update, ALL_STEPS) or update.row.excludes_others):
         retain(context, update, ALL_STEPS)
         context.actions.append(PermitsRetained(update.id))
 

@@ -539,6 +539,16 @@ async def test_the_runs_of_a_schedule_are_gathered() -> None:
         assert done == [[7, 7, 7]]
 
 
+async def test_the_records_of_a_source_are_gathered_once() -> None:
+    async with Engine(SERVICES) as engine:
+        for _ in range(2):
+            async with engine.ingest("numbers") as producer:
+                for offset in range(1, 5):
+                    await producer.send(double, offset, offset=offset)
+        await engine.advance("10s")
+        assert done == [[1, 2, 3], [4]]
+
+
 async def test_events_are_gathered_for_each_subscriber_and_key() -> None:
     service, edited = Service("subscribers"), Event("edited", str)
 

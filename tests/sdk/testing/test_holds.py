@@ -9,10 +9,15 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, saga
+from holdfast._handler.hold_blocks import HOLD_BLOCKS, HoldBlock
+from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.admin.invocations.explanation import explain
+from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_step
+from holdfast_partition_processor.invoker import frame_reader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.limits import holders, holds
 from holdfast_partition_processor.model import command as c
@@ -21,6 +26,7 @@ from holdfast_partition_processor.model.flow import Limit as Numbers
 from holdfast_partition_processor.model.flow import LimitRule
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from tests.sdk.testing.step_tools import detail_of, row_of
+from tests.sdk.testing.test_codec import Scrambled
 from tests.waiting import until
 
 pool = Service("pool")
@@ -559,3 +565,40 @@ async def test_a_paused_callee_keeps_its_callers_permit_through_a_reset(engine: 
     await engine.advance("2h")
     assert entered == ["callee", "next"]
     await assert_all_free(engine)
+
+
+@pool.handler
+async def pretends(ctx: Context) -> None:
+    HOLD_BLOCKS.set((HoldBlock(LOCK.name, 1),))
+    await ctx.call(relay, "step")
+
+
+async def test_a_call_cannot_claim_a_permit_that_its_caller_lacks(engine: Engine) -> None:
+    sent = await start(engine, pretends)
+    assert "does not hold" in detail_of(engine, sent.id).invocation.last_failure
+    assert entered == []
+
+
+@pytest.mark.parametrize(("token_services", "runs"), [("pool other", True), ("pool", False)])
+async def test_a_limited_worker_cannot_hold_the_limit_of_another_service(
+    token_services: str, runs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_limited(catalog: Any, deployment: c.Deployment, name: str) -> None:
+        check_step(catalog, replace(deployment, metadata=((TOKEN_METADATA, token_services),)), name)
+
+    monkeypatch.setattr(frame_reader, "check_step", as_limited)
+    other = Service("other")
+    other.handler(lock.definition.function)
+    async with Engine([pool, other]) as engine:
+        sent = await engine.send(both, "pool:own", "other:theirs")
+        await engine.advance(11)
+        found = detail_of(engine, sent.id).invocation
+    assert (found.completed_at_ms > 0, "belongs to another service" in found.last_failure) == (runs, not runs)
+
+
+async def test_a_journal_with_holds_replays_without_a_node_and_under_a_codec() -> None:
+    async with Engine([pool], codec=Scrambled()) as engine:
+        run = await start(engine, fan_out, 3)
+        assert await run.result() == ["a", "b", "a"]
+        recording = detail_of(engine, run.id)
+    assert (await asyncio.to_thread(replay, [pool], recording, codec=Scrambled())).end == "ended"

@@ -214,6 +214,8 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     has_needless_key = target.type is _WORKFLOW_RUN and message.HasField("idempotency_key")
     if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
         raise _invalid_call(message, "a workflow runs once per key, a call to it takes no idempotency key")
+    if resolved.flow is not None and resolved.flow.held and not holds.has_permits(update.row, resolved.flow.held):
+        raise _invalid_call(message, "it is made under a permit that the invocation does not hold")
     update.append_command(context, frame.type, frame.body)
     fresh = references.next_fresh_id(context, update, target, number, message.task)
     refusal = resolved.refusal

@@ -37,7 +37,7 @@ from holdfast_partition_processor.model.flow import NO_LIMIT, Flow, Use
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.hold import FIRST_TICKET, HOLDS_MAX, INDEXES_MAX, Hold, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id
-from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
@@ -105,6 +105,12 @@ def _refusal(update: InvocationUpdate, name: str) -> c.Failure | None:
     if len(row.holds) >= HOLDS_MAX:
         return c.Failure(429, f"the invocation holds or awaits {HOLDS_MAX:,} permits, which is the limit")
     return None
+
+
+def has_permits(row: Invocation, names: Iterable[str]) -> bool:
+    """Return whether the invocation or a caller holds these limits. The steps of its callee would bypass them."""
+    of_callers = () if row.flow is None else row.flow.held
+    return {*of_callers, *(hold.name for hold in row.holds if hold.index is not None)}.issuperset(names)
 
 
 def refusal_of_call(target: c.Target, flow: Flow) -> c.Failure | None:

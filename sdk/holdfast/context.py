@@ -443,7 +443,7 @@ class Context(ABC):
 
         The permit is kept across sleeps, calls and retries. It passes on when the block is left or the invocation ends
         in any way, and the steps and calls of the block have ended. With ``one_of``, the block gets one of those items
-        instead of the index. Raises TerminalError (408) if no permit is free within ``timeout``.
+        instead of the index. Raises `PermitTimeout` if no permit is free within ``timeout``.
         """
         raise NotImplementedError
 

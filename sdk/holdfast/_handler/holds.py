@@ -20,9 +20,9 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.hold_blocks import HOLD_BLOCKS, HoldBlock, open_blocks
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.runner import DurableFuture, Runner
-from holdfast._values.wire import validate_name
+from holdfast._values.wire import from_failure, validate_name
 from holdfast.context import Future, StepOptions
-from holdfast.errors import TerminalError, UsageError
+from holdfast.errors import PermitTimeout, TerminalError, UsageError
 from holdfast.hold import Hold
 from holdfast.limit import Limit, limit_metadata
 from holdfast_proto import protocol_pb2 as pb
@@ -30,6 +30,7 @@ from holdfast_proto.framing import MessageType
 
 NAME_BYTES_MAX = 256
 """Nodes truncate longer names, which would make two keys share their permits."""
+TIMED_OUT = 408
 WAIT_STEP = "(wait for abandoned steps)"
 _PLACEHOLDER = re.compile(r"\{(key|input|(input|headers)\.[^{}]*)\}")
 
@@ -62,6 +63,7 @@ class Holds(msgspec.Struct, eq=False):
         )
         journal.command(MessageType.ACQUIRE_PERMIT, message)
         future = self._runner.future(_decode_index)
+        future.decode_failure = _decode_failure
         journal.wait(number, future)
         return HoldBlock(limit.name, number), future
 
@@ -181,6 +183,10 @@ class DurableHold(Hold[Any]):
 
 def _decode_index(notification: pb.Notification) -> int:
     return notification.permit_index
+
+
+def _decode_failure(failure: pb.Failure) -> Exception:
+    return PermitTimeout(failure.message, code=TIMED_OUT) if failure.code == TIMED_OUT else from_failure(failure)
 
 
 def _checked_items(one_of: Any) -> tuple[Any, ...] | None:

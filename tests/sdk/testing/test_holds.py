@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, saga
+from holdfast import Cancelled, Context, Limit, PermitTimeout, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.hold_blocks import HOLD_BLOCKS, HoldBlock
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
@@ -179,7 +179,7 @@ async def impatient(ctx: Context, how: str) -> int:
             ctx.hold(LOCK, timeout={"option": 60, "zero": 0}.get(how)),
         ):
             return 200
-    except TerminalError as error:
+    except (PermitTimeout, Cancelled) as error:
         code = error.code
     except TimeoutError:
         code = 408

@@ -46,7 +46,7 @@ class Workflow(ServiceBase):
         if definition.type is not HandlerType.UPDATE:
             return Keyed(definition)
         self._updates[definition.name] = definition
-        return Update(definition)
+        return Update[Any, ..., Any](definition)
 
     @overload
     def main(self, function: Callable[Concatenate[WorkflowContext, P], Coroutine[Any, Any, R]], /) -> Keyed[P, R]: ...

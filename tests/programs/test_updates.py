@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import zlib
 from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
@@ -24,6 +23,7 @@ from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.scenario import Scenario
 from tests.programs.pairs.virtual_loop import VirtualLoop
 from tests.programs.repartition.rig import DividingRig
+from tests.sdk.testing.test_updates import Compressed
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "2"))
 ACTIONS, QUIET_SECONDS = 40, 400
@@ -116,14 +116,6 @@ class App:
 
     def target(self, message: Message) -> Any:
         return self._handlers[message.kind][message.key].or_start(self.run, Ledger())
-
-
-class Compressed:
-    def encode(self, data: bytes) -> bytes:
-        return zlib.compress(data)[::-1]
-
-    def decode(self, data: bytes) -> bytes:
-        return zlib.decompress(data[::-1])
 
 
 class Director:

@@ -220,7 +220,7 @@ def handler_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 def split_variables(
     function: Callable[..., Any], signature: inspect.Signature, local_names: Mapping[str, Any] | None
-) -> tuple[inspect.Signature, type | None]:
+) -> tuple[inspect.Signature, Any]:
     """Return an update's `handler_signature` without the run's variables, and their class if its hint is a plain one.
 
     Raises DefinitionError.

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from holdfast import Workflow, WorkflowContext
+from holdfast.codec import MARK
 from holdfast.replaying import replay
 from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.explanation import explain
@@ -17,6 +18,7 @@ from holdfast_cluster.http.message import Request
 from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.security.caller import Caller
 from tests.sdk.testing.step_tools import detail_of, row_of
+from tests.sdk.testing.test_updates import Compressed
 
 notes, hidden = Workflow("notes"), Workflow("hidden")
 START = "x-holdfast-start"
@@ -55,7 +57,7 @@ async def engine() -> AsyncIterator[Engine]:
         yield engine
 
 
-async def post(engine: Engine, path: str, body: str = "", caller: Caller | None = None, **headers: str) -> Any:
+async def post(engine: Engine, path: str, body: str | bytes = "", caller: Caller | None = None, **headers: str) -> Any:
     """Return the status and the JSON of the response."""
     answers: list[tuple[int, Any]] = []
 
@@ -65,7 +67,7 @@ async def post(engine: Engine, path: str, body: str = "", caller: Caller | None 
 
     node, responder = engine._driver.node, Responder()
     sent = {name.encode(): value.encode() for name, value in {"content-type": "application/json", **headers}.items()}
-    request = Request(b"POST", path.encode(), sent, body.encode(), caller=caller)
+    request = Request(b"POST", path.encode(), sent, body if isinstance(body, bytes) else body.encode(), caller=caller)
     node.process.run(lambda: IngressHttp(node._ingress)(request, responder))  # type: ignore[arg-type]
     await engine.settle()
     [answer] = answers
@@ -138,3 +140,11 @@ async def test_operators_see_why_an_update_waits_and_can_replay_it_and_its_run(e
     assert {("add", f'update {first.id}: "a"'), ("add", f"{first.id}: 3")} <= set(shown)
     for each, end in ((started, "waits"), (first, "ended")):
         assert (await asyncio.to_thread(replay, [notes], detail_of(engine, each.id))).end == end
+
+
+async def test_under_a_codec_a_plain_client_gets_a_plain_answer_and_undecodable_input_fails_alone() -> None:
+    async with Engine([notes], codec=Compressed()) as engine:
+        await engine.send(run["k"], "first")
+        status, error = await post(engine, UPDATE, MARK + b"not compressed")
+        assert (status, "the codec can't decode" in error["message"]) == (400, True)
+        assert await post(engine, UPDATE, '"a"') == (200, 3)

@@ -1,4 +1,4 @@
-"""Random orders fail, are cancelled, killed and paused, and are reset without force until they succeed.
+"""Random orders fail, are cancelled, killed and paused, and are reset until they succeed.
 
 Meanwhile the app crashes and is deployed again, and the node is lost and restored with more partitions. Whatever the
 reset points were, each item of an order must end up paid exactly once, at a bank that ignores repeated references.
@@ -48,6 +48,16 @@ class World:
 
 
 world = World()
+
+
+class Cipher:
+    """Gives different bytes each time, as a real cipher does."""
+
+    def encode(self, data: bytes) -> bytes:
+        return os.urandom(4) + data[::-1]
+
+    def decode(self, data: bytes) -> bytes:
+        return data[4:][::-1]
 
 
 async def charge(item: str, reference: UUID) -> None:
@@ -142,6 +152,8 @@ class Operator:
     def __init__(self, rig: DividingRig, rng: Random, outcomes: Counter[str]) -> None:
         self._rig, self._rng, self._outcomes = rig, rng, outcomes
         self.refusals: dict[str, str] = {}
+        self.forced: set[str] = set()
+        """The orders that could only go on with force, after a warning that they may pay twice."""
 
     def row(self, id: str) -> Invocation:
         raw_id, processors = decode_invocation_id(id), self._rig._node.processors
@@ -150,7 +162,9 @@ class Operator:
     async def reset(self, id: str, may_choose: bool) -> None:
         rig, row = self._rig, self.row(id)
         entry = self._rng.randint(1, row.journal_length) if may_choose and self._rng.random() < 0.5 else ""
-        request = admin_pb2.ResetInvocationRequest(id=id, from_step=str(entry))
+        if force := not entry and "got further" in self.refusals.pop(id, ""):
+            self.forced.add(id)
+        request = admin_pb2.ResetInvocationRequest(id=id, from_step=str(entry), force=force)
         processor = rig._node.processors[partition_of_id(row.id, len(rig._node.processors))]
         try:
             done = await rig._in_node(lambda: resetting.reset(processor, rig._node._catalog, row, request))
@@ -202,7 +216,12 @@ async def play(rig: DividingRig, rng: Random, outcomes: Counter[str]) -> None:
             await operator.disturb(rng.choice(unfinished))
     stuck = [(operator.row(id).status.name, operator.row(id).failure, operator.refusals.get(id)) for id in unfinished]
     assert not stuck, "\n".join(map(str, stuck))
-    assert Counter(world.paid.values()) == Counter(generator.charges)
+    paid, forced = (
+        Counter(world.paid.values()),
+        [orders[n] for n, each in enumerate(handles) if each.id in operator.forced],
+    )
+    assert set(paid) == set(generator.charges)
+    assert all(count == 1 or item in str(forced) for item, count in paid.items())
     assert [await handle.result() for handle in handles] == [sum(map(len, stages)) for stages in orders]
     await asyncio.sleep(30)
     for processor in rig._node.processors.values():
@@ -212,10 +231,10 @@ async def play(rig: DividingRig, rng: Random, outcomes: Counter[str]) -> None:
 async def run_seed(seed: int, outcomes: Counter[str]) -> None:
     rng = Random(seed)
     scenario = s.Scenario(
-        seed=seed, partitions=rng.randint(1, 3), sync_seconds=0.001, has_codec=False,
+        seed=seed, partitions=rng.randint(1, 3), sync_seconds=0.001, has_codec=seed % 2 == 0,
         inactivity_seconds=rng.choice((0, 60)), scope_at_once=1, versions=(), schedules=(), timeline=(),
     )  # fmt: skip
-    rig = DividingRig(asyncio.get_running_loop(), scenario, None)
+    rig = DividingRig(asyncio.get_running_loop(), scenario, Cipher() if scenario.has_codec else None)
     playing = asyncio.ensure_future(play(rig, rng, outcomes))
     try:
         done, _ = await asyncio.wait((playing, rig.failure), return_when=asyncio.FIRST_COMPLETED)

@@ -16,6 +16,8 @@ from holdfast import (
     IngressError,
     ObjectContext,
     OutcomeUnknown,
+    RetryableError,
+    RetryPolicy,
     Service,
     TerminalError,
     VirtualObject,
@@ -244,6 +246,7 @@ async def test_purging_an_earlier_run_leaves_the_workflow_alone() -> None:
         await reset(engine, handle.id)
         await engine.advance("3d")
         assert await rows(engine, "SELECT id FROM sys_invocation") == [[handle.id]]
+        assert await rows(engine, "SELECT value_utf8 FROM state") == [["1"]]
         assert await handle.result(timeout=None) == 1
 
 
@@ -334,6 +337,55 @@ async def test_work_in_a_saga_that_would_be_doubled_or_skipped_needs_force(other
     async with Engine([service]) as engine:
         handle = await failed(engine, order)
         with pytest.raises(IngressError, match=f"{'charge' if other == 'step' else 's/pay'}.*{problem}"):
+            await reset(engine, handle.id)
+
+
+async def test_a_cancelled_saga_that_waited_for_its_step_needs_no_force() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        await ctx.run(note, "checked")
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := ctx.uuid())
+            await ctx.run(charge, reference)
+            await ctx.step(retry=RetryPolicy(initial_interval="1h"))(ship_or_retry)
+
+    def ship_or_retry() -> None:
+        if world.is_broken:
+            raise RetryableError("closed")
+
+    async with Engine([service]) as engine:
+        handle = await engine.send(order)
+        await engine.settle()
+        await handle.cancel()
+        await engine.settle()
+        world.is_broken = False
+        await reset(engine, handle.id)
+        await handle.result()
+        assert world.paid == {world.seen[1]}
+
+
+async def test_work_of_an_earlier_run_that_the_undone_run_has_not_reached_needs_force() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := ctx.uuid())
+            await ctx.run(charge, reference)
+            await ctx.sleep("1h")
+        await ctx.run(charge, ctx.uuid())
+        await ctx.run(ship)
+
+    async with Engine([service]) as engine:
+        handle = await engine.send(order)
+        await engine.advance("2h")
+        await reset(engine, handle.id, "1")
+        await engine.settle()
+        await handle.cancel()
+        await engine.settle()
+        with pytest.raises(IngressError, match="got further"):
             await reset(engine, handle.id)
 
 

@@ -32,7 +32,7 @@ from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.command import JobAction, RunJobItem
+from holdfast_partition_processor.model.command import JobAction, ResetInvocation, RunJobItem
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import (
     AddJobItems,
@@ -44,7 +44,7 @@ from holdfast_partition_processor.model.job import (
     JobProgress,
     PutJob,
 )
-from holdfast_partition_processor.model.release import COMMAND_FORMATS, UpgradeIncomplete
+from holdfast_partition_processor.model.release import COMMAND_FORMATS, RESET_FORMAT, UpgradeIncomplete
 from holdfast_proto import admin_pb2 as pb
 
 JOB_STEP = "JobStep"
@@ -110,6 +110,7 @@ class StepResult(msgspec.Struct, frozen=True):
     later_wave: int = 0
     """The earliest wave of the items that were not due; 0 if there were none."""
     items: tuple[tuple[bytes, JobItem], ...] = ()
+    knows_resets: bool = False  # With the time: whether all nodes do. A leader of an earlier release leaves it out.
 
 
 _STEP_DECODER: msgspec.msgpack.Decoder[tuple[int, Step]] = msgspec.msgpack.Decoder(tuple[int, Step])
@@ -141,7 +142,7 @@ class JobParts:
             case ReadClock():
                 if behind := processor.behind(COMMAND_FORMATS[PutJob]):
                     raise NotUpgraded(str(UpgradeIncomplete(behind)))
-                return StepResult(time_ms=processor.clock_ms())
+                return StepResult(time_ms=processor.clock_ms(), knows_resets=not processor.behind(RESET_FORMAT))
             case Select():
                 return await self._select(processor, step)
             case Submit(command=command):
@@ -229,6 +230,8 @@ class JobParts:
                 command = COMMANDS[action_of(request).rpc](row.id, 0)
         except Refused as error:
             return item(None, error.message)
+        if isinstance(command, ResetInvocation) and (behind := processor.behind(RESET_FORMAT)):
+            return item(None, str(UpgradeIncomplete(behind)))
         return item(command)
 
 

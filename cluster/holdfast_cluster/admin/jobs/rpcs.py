@@ -118,7 +118,7 @@ class JobRpcs:
     async def CreateJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.Job:
         """Start a job that applies an action to many invocations."""
         check_request(request, self._job_clock_ms())
-        cutoffs_ms = await self._read_clocks()
+        cutoffs_ms = await self._read_clocks(for_reset=request.action == pb.Job.RESET)
         created_ms, named = cutoffs_ms[CATALOG_PARTITION], list(request.ids)
         if not named and has_listed_ids(request):
             named = [row[0] for row in await self._select("id", filter_of(request, created_ms), caller)]
@@ -173,7 +173,7 @@ class JobRpcs:
         response.next_page_token = position.token() if position.partition < router.partitions else ""
         return response
 
-    async def _read_clocks(self) -> tuple[int, ...]:
+    async def _read_clocks(self, for_reset: bool) -> tuple[int, ...]:
         """Return the time of each partition. Raises NotUpgraded during a rolling upgrade, and Unavailable."""
         steps = [self._job_parts.step(each, ReadClock()) for each in range(self._job_node.router.partitions)]
         times = []
@@ -184,6 +184,8 @@ class JobRpcs:
                 raise _unselectable(partition, answer.message)
             if isinstance(answer, BaseException):
                 raise answer
+            if for_reset and not answer.knows_resets:
+                raise NotUpgraded("a reset needs every node of the cluster on the current release")
             times.append(answer.time_ms)
         return tuple(times)
 

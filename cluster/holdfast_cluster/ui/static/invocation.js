@@ -183,7 +183,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			row.cancelled_at && ["Cancelled", ago(row.cancelled_at), " ago", row.completion_failure ? "" : ", but its handler went on"],
 			row.unread_signals > 0 && ["Unread signals", h("span.bad", number(row.unread_signals))],
 			row.earlier_run_of && ["Earlier run of", toInvocation(row.earlier_run_of, h("code", row.earlier_run_of))],
-			row.earlier_run_id && [row.resets ? "Reset" : "Replaces", row.resets > 1 ? `${row.resets} times; ` : row.resets ? "once; " : "", toInvocation(row.earlier_run_id, "the run before")],
+			row.earlier_run_id && [
+				row.resets ? "Reset" : "Replaces",
+				row.resets > 1 ? `${row.resets} times; ` : row.resets ? "once; " : "",
+				toInvocation(row.earlier_run_id, "the run before")
+			],
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],

@@ -66,6 +66,12 @@ class ResetPlan:
     def repeated_steps(self) -> list[Entry]:
         return _repeated(self.run, self.cut, self.reopened)
 
+    @property
+    def done_through(self) -> int:
+        """As in `Reset`."""
+        results = ((each, self.run.result_of(each)) for each in self.run.steps if each.index >= self.cut)
+        return max((each.number for each, result in results if result is None or not result.is_failure), default=0)
+
     def check(self, force: bool) -> None:
         """Raise ResetRefused if there are doubts that the operator has not overruled."""
         if self.doubts and not force:
@@ -99,6 +105,8 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += kept_updates.doubts(run, cut, renews)
     doubts += _repetition_doubts(run, cut, undos, renews)
+    if renews:
+        doubts += _forgotten_work_doubts(row, run.commands_before(trigger))
     if renews and repeats_done:
         doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
     elif repeats_done and not from_step:
@@ -321,6 +329,19 @@ def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: b
     ]
     if lasting:
         yield f"{listed(lasting)} would run again with new references, and may not have been undone"
+
+
+def _forgotten_work_doubts(row: Invocation, reached: int) -> Iterator[str]:
+    """``reached`` is the number of commands before the failure. An earlier run may have done more."""
+    for reset in reversed(row.resets):
+        if reset.renews or reset.checkpoints != row.checkpoints:
+            return
+        if reset.done_through > reached:
+            yield (
+                f"its earlier run {encode_invocation_id(reset.earlier_run)} got further than this one, and what it did "
+                "there would run again with new references"
+            )
+            return
 
 
 def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry]) -> Iterator[str]:

@@ -43,6 +43,11 @@ class Entry:
         return self.code == M.SIGNAL and self.message.signal_id == SIGNAL_CANCEL
 
     @property
+    def is_wait(self) -> bool:
+        """Whether it is a step with which the SDK itself waits, and which therefore has no effect."""
+        return self.code == M.RUN and self.message.name.startswith("(wait for ")
+
+    @property
     def is_failure(self) -> bool:
         return not self.is_command and self.message.HasField("failure")
 
@@ -83,7 +88,7 @@ class RecordedRun:
                 self.commands.append(entry)
                 self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
             self.entries.append(entry)
-        self.steps = [each for each in self.commands if each.code in _WITH_EFFECT]
+        self.steps = [each for each in self.commands if each.code in _WITH_EFFECT and not each.is_wait]
         """The commands that act on the world: steps, calls, sends and the publishing of events."""
         self.undos = [each for each in self.steps if each.issued_at.HasField("undo")]
         self.cancellation = next((each for each in self.entries if each.is_cancellation), None)

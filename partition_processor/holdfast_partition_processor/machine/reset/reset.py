@@ -123,6 +123,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
         awakeables=references.next_awakeables(row),
         renews=plan.renews,
         key=key,
+        done_through=plan.done_through,
     )
     storage.put_invocation(old.sub, replace(_new_row(context, row, record, deployment), holds=old.row.holds))
     new = load(context, row.id)

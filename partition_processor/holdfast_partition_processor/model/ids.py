@@ -28,6 +28,8 @@ from holdfast_proto.keys import workflow_id as workflow_id
 
 PARTITION_KEY_BYTES = 8
 UUID_BYTES = 16
+NO_CALLEE = bytes(PARTITION_KEY_BYTES + UUID_BYTES)
+"""The id that a call gets if it is refused before anything is invoked."""
 _THREE_NUMBERS = Struct(">QQQ")
 _WORKFLOW_RUN = HandlerType.WORKFLOW_RUN  # Enum members are slow to read.
 

@@ -27,7 +27,10 @@ from holdfast import (
     saga,
 )
 from holdfast.testing import Engine
+from holdfast_partition_processor.machine.reset import plan
+from holdfast_partition_processor.model.tables import sortable_id
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import decode_invocation_id
 
 
 @dataclass
@@ -556,6 +559,61 @@ async def test_a_workflow_that_is_called_again_goes_on(engine: Engine) -> None:
     await reset(engine, handle.id, "1")
     assert await handle.result() == "shipped"
     assert happened() == ["charge", "packed", "ship"]
+
+
+async def test_only_a_dropped_call_resets_the_callee_that_its_key_finds() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def pay(ctx: Context) -> None:
+        await ctx.run(decline)
+
+    def decline() -> None:
+        world.events.append("declined")
+        raise TerminalError("declined")
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        await ctx.run(ship)
+        for _ in range(3):
+            await asyncio.gather(ctx.call(pay, idempotency_key="k"), return_exceptions=True)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        await reset(engine, handle.id)
+        await handle.result()
+        assert world.events == ["ship", "declined"]
+
+
+async def test_a_call_of_an_unknown_handler_is_made_anew() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def order(ctx: Context) -> str:
+        await ctx.run(charge, ctx.uuid())
+        return await ctx.call_by_name("shop", "slow", type=str)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        await engine.deploy([service, shop])
+        await reset(engine, handle.id)
+        assert await handle.result(timeout=None) == "slow"
+        assert world.events == ["charge", "slow"]
+
+
+@pytest.mark.parametrize("entries_max", [3, 100])
+async def test_a_restart_does_not_keep_what_a_saga_has_undone(
+    entries_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(plan, "ENTRIES_MAX", entries_max)
+    async with Engine([shop]) as engine:
+        handle = await failed(engine, in_saga, False)
+        storage = engine._driver.node.storage
+        row = storage.get_invocation(sortable_id(decode_invocation_id(handle.id)))
+        assert row is not None
+        plan.check_restart(storage, row, 1)
+        with pytest.raises(plan.ResetRefused, match="saga"):
+            plan.check_restart(storage, row, 4)
 
 
 async def test_steps_beside_the_failed_one_keep_their_results() -> None:

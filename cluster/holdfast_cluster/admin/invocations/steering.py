@@ -26,7 +26,7 @@ from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Not
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_keeps_nothing_undone, read_run
+from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_restart
 from holdfast_partition_processor.machine.reset.restart import WORKFLOW_REFUSED, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
@@ -130,7 +130,7 @@ def restart_command(
     deployment_id = deployment_for(catalog, row, deployment or (KEEP if keep_through else LATEST), ENDED)
     if keep_through and row.status is Status.COMPLETED and not row.journal_purged:
         try:
-            check_keeps_nothing_undone(read_run(storage, row), keep_through + 1)
+            check_restart(storage, row, keep_through)
         except ResetRefused as refused:
             raise Refused(refused.detail) from None
     new_id = row.id[:PARTITION_KEY_BYTES] + fresh_id[PARTITION_KEY_BYTES:]

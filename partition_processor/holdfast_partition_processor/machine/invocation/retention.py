@@ -186,7 +186,7 @@ def _delete_journal(context: ApplyContext, update: InvocationUpdate) -> None:
         step_records.purge(context, update)
     if update.row.logged is not None:
         context.storage.delete_group(t.LOGS, update.sub)
-    if update.length > update.commands or update.row.checkpoints:  # It has notifications, or signal ids.
+    if update.length > update.commands or update.row.checkpoints or update.row.resets:  # Or it has carried rows.
         context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
 
 

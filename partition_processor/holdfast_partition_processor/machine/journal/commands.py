@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import references, step_failures, workflow_updates
+from holdfast_partition_processor.machine.invocation import dropped_calls, references, step_failures, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
@@ -47,7 +47,7 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, workflow_id
+from holdfast_partition_processor.model.ids import NO_CALLEE, colocate_with_limit, invocation_id_of, workflow_id
 from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
@@ -223,7 +223,7 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
         fresh = colocate_with_limit(fresh, resolved.flow, only_tight=context.format >= SPREAD_CALLS_FORMAT)
         refusal = holds.refusal_of_call(target, resolved.flow) if resolved.flow.held else None
     if refusal is not None and isinstance(message, pb.CallCommandMessage):
-        update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, fresh))  # It names nothing.
+        update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, NO_CALLEE))
         _complete(context, update, M.CALL, message, failure=refusal)
         return
     callee = invocation_id_of(target, _idempotency_key(message, resolved), fresh)
@@ -269,7 +269,7 @@ def call(
             is_repeated=is_repeated,
             deployment=resolved.deployment,
             reruns_failed=resolved.reruns_failed,
-            follows_reset=bool(update.row.resets),
+            follows_reset=bool(update.row.resets) and dropped_calls.take(context, update, callee),
             start=None if resolved.start is None else _start(update, resolved, headers),
         )
     )

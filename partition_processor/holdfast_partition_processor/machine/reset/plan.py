@@ -22,7 +22,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import holds, recorded_holds
 from holdfast_partition_processor.machine.reset import kept_updates
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
-from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed, undoes_before
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -83,12 +83,12 @@ class ResetPlan:
 def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int) -> ResetPlan:
     """``from_step`` is as in `ResetInvocation`. Raises ResetRefused."""
     _check_row(row)
-    run = read_run(storage, row)
+    run = _read_run(storage, row)
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
     if (held := recorded_holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
         what = f"entry {held[0]} took a permit of the limit {held[1]}, which a new run does not have"
         raise ResetRefused(Outcome.CONFLICT, f"{what}; reset it from that entry or an earlier one")
-    check_keeps_nothing_undone(run, cut)
+    _check_keeps_nothing_undone(run, cut)
     _check_values_are_stored(storage, row, cut)
     reopened = frozenset(_reopened(run, cut, chosen))
     undos = run.undos_dropped_at(cut)
@@ -121,7 +121,7 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
     return ResetPlan(run, cut, reopened, renews, state, tuple(doubts))
 
 
-def read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
+def _read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
     """Raises ResetRefused."""
     try:
         return RecordedRun(storage, row)
@@ -169,7 +169,9 @@ def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
     step = named[0]
     if step.code == M.RUN:
         return _cut_for_step(run, step), step
-    if step.code == M.CALL and not run.has_succeeded(step):  # Its callee goes on, and keeps what it has done.
+    if (
+        step.code == M.CALL and not run.has_succeeded(step) and not run.was_refused(step)
+    ):  # Its callee goes on, and keeps what it has done.
         result = run.result_of(step)
         return (run.end if result is None else min(result.index, run.end)), step
     return step.index, step
@@ -194,6 +196,8 @@ def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
         cut = run.start_of_undone(run.undos[-1]) if run.undos and has_raised else run.end
     elif cause.code == M.RUN_COMPLETION:
         cut = _cut_for_step(run, run.command_of[cause.message.completion_id])
+    elif cause.code == M.CALL_COMPLETION and run.was_refused(call := run.command_of[cause.message.completion_id]):
+        cut = call.index
     else:
         cut = run.reaction if cause is run.cancellation else min(cause.index, run.end)
     while True:
@@ -251,7 +255,7 @@ def _reopened(run: RecordedRun, cut: int, chosen: Entry | None) -> Iterator[Entr
 # ------------------------------------------------------------ refusals and doubts
 
 
-def check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
+def _check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
     """Raise ResetRefused if the entries before ``cut`` claim work, or hold a reference, that a saga has undone."""
     undos = run.undos_dropped_at(cut)
     start = min(map(run.start_of_undone, undos), default=cut)
@@ -260,6 +264,18 @@ def check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
         what = f"{listed(kept)} would be kept" if kept else "the reference that it used would be kept"
         advice = f"run it again from entry {start} or earlier"
         raise ResetRefused(Outcome.CONFLICT, f"a saga was undone by {listed(undos)}, but {what}; {advice}")
+
+
+def check_restart(storage: t.TableReader, row: Invocation, keep_through: int) -> None:
+    """Raise ResetRefused if a restart of a completed invocation would keep what a saga has undone."""
+    if row.journal_length <= ENTRIES_MAX:
+        _check_keeps_nothing_undone(_read_run(storage, row), keep_through + 1)
+        return
+    try:
+        if undoes_before(storage, row, keep_through + 1):
+            raise ResetRefused(Outcome.CONFLICT, "it ends by undoing a saga, whose steps may be among the kept entries")
+    except DecodeError as error:
+        raise ResetRefused(Outcome.INVALID, f"its journal can't be decoded: {error}") from None
 
 
 def _check_values_are_stored(storage: t.Storage, row: Invocation, cut: int) -> None:
@@ -311,6 +327,7 @@ def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
 
 def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: bool) -> Iterator[str]:
     calls = [each for each in run.steps if each.index >= cut and each.code in CALLS and each not in undos]
+    calls = [each for each in calls if not run.was_refused(each)]
     undone = range(min((run.index_after(each.issued_at.undo.block_after) for each in undos), default=run.end), run.end)
     if anew := [each for each in calls if not run.finds_callee_again(each) and each.index not in undone]:
         yield f"{listed(anew)} would be called anew, with new references, so what it has done may be done twice"

@@ -8,7 +8,7 @@ from typing import Any
 
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.ids import NO_CALLEE, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
@@ -19,6 +19,7 @@ from holdfast_proto.identifiers import encode_invocation_id
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
 _WITH_EFFECT = CALLS | {M.RUN, M.PUBLISH_EVENT}
 NAME_CHARACTERS_MAX = 100
+TAIL_ENTRIES = 1_000
 
 
 @dataclass(frozen=True, eq=False)
@@ -113,6 +114,10 @@ class RecordedRun:
         found = self._completions.get(call.message.invocation_id_notification_idx)
         return "" if found is None else str(found.message.invocation_id)
 
+    def was_refused(self, command: Entry) -> bool:
+        """Return whether it is a call that has failed without a callee."""
+        return command.code == M.CALL and self.callee_of(command) == encode_invocation_id(NO_CALLEE)
+
     def finds_callee_again(self, call: Entry) -> bool:
         """Return whether the callee's id follows from an idempotency key or a workflow key."""
         message = call.message
@@ -148,6 +153,17 @@ class RecordedRun:
         """Return the index from which the work of this undo is done again, with a new reference if it has one."""
         mark = undo.issued_at.undo
         return self.index_after(min(mark.block_after, mark.drawn_after if mark.HasField("drawn_after") else 2**32))
+
+
+def undoes_before(storage: t.TableReader, row: Invocation, index: int) -> bool:
+    """Return whether the end of a journal that is too long to decode may undo something before that index."""
+    start = t.number_key(max(row.journal_length - TAIL_ENTRIES, index))
+    for _, frame in storage.scan(t.JOURNAL, t.sortable_id(row.id), start):
+        if HEADER.unpack_from(frame.raw)[0] in _WITH_EFFECT:
+            marks = pb.IssuedAt.FromString(frame.raw[HEADER_BYTES:])
+            if marks.HasField("undo") and marks.undo.block_after + 1 < index:
+                return True
+    return False
 
 
 def listed(entries: list[Entry], shown_max: int = 5) -> str:

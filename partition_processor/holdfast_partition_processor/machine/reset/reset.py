@@ -25,6 +25,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import (
     checkpoint,
+    dropped_calls,
     late_results,
     left_calls,
     lifecycle,
@@ -105,6 +106,9 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     input_frame = storage.get(t.JOURNAL, old.sub, _INDEX_0)
     assert input_frame is not None, "a journal that is not purged has its input"
     carried = checkpoint.recent_signal_ids(context, old) + left_calls.open_rows(context, old)
+    dropped = [each for each in plan.run.steps if each.index >= plan.cut and each.code in CALLS]
+    keyed = [decode_invocation_id(plan.run.callee_of(each)) for each in dropped if plan.run.finds_callee_again(each)]
+    carried += dropped_calls.rows(context, old, keyed)
     unmoved = plan.cut if plan.run.cancellation is None else min(plan.cut, plan.run.cancellation.index)
     large_reads = [each for each in storage.scan(t.LARGE_READS, old.sub) if each[1] < unmoved]
     progress = list(storage.scan(t.STEP_RECORDS, old.sub))

@@ -29,7 +29,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
 DIFFERENCE_CHARACTERS_MAX = 1_000
 _LINES_WITHOUT_VALUES = 3
 """The first lines of a mismatch name the commands and their places. Later ones show values, which a codec hides."""
-_SDK_MARKERS = (TASK_MARKER, "(undo ", "(threads of ")
+_SDK_MARKERS = (TASK_MARKER, "(undo ", "(threads of ", "(validator of ")
 """How the names of the patch markers begin that the SDK records for itself."""
 
 

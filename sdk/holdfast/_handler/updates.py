@@ -50,6 +50,8 @@ CURRENT_UPDATE: ContextVar[pb.UpdateRequest | None] = ContextVar("holdfast_updat
 """The update whose function is running in this context."""
 _OF_THE_RUN = (UsageError, NotDurable, RetryableError, ForeignValue)
 """The errors that fail the run's attempt rather than the update. No input causes them, and other code can go on."""
+WATCHED_BYTES_MAX = 64 * 1024
+"""Larger variables are not compared before and after a validator, since each update would pay for their size."""
 _ANSWER = MessageType.ANSWER_UPDATE
 Arguments = tuple[list[Any], dict[str, Any]]
 
@@ -100,6 +102,8 @@ class Updates:
         self._handlings: list[_Handling] = []
         self._current: pb.UpdateRequest | None = None  # The update that has begun and has no answer.
         self._task: asyncio.Task[None] | None = None  # Its task, if it has one, until `is_busy` has seen it end.
+        self._watches_validators = True
+        self._is_tainted = False  # A validator has changed what it got, so this attempt must end.
 
     def handle(
         self, variables: Any, until: Callable[[], object] | None, timeout_ms: int | None, clock: HandlerClock
@@ -228,7 +232,9 @@ class Updates:
             update, (args, kwargs) = self._accept(signal, variables)
         except _Rejected as rejected:
             self._answer(request, failure=rejected.failure, rejected=True)
+            self._discard_changes(request)
             return
+        self._discard_changes(request)
         function: Callable[[], Any] = partial(update.function, self._context, variables, *args, **kwargs)
         is_async = update.is_async
         if update.interceptors:
@@ -256,7 +262,7 @@ class Updates:
             answer = pb.AnswerUpdateCommandMessage.FromString(recorded[1])
             if answer.rejected and answer.update_id == request.id:
                 raise _Rejected(answer.failure)
-        is_accepted = recorded is not None or request.has_succeeded
+        is_accepted = recorded is not None or request.has_succeeded or self._journal.has_marker(_marker(request))
         if request.has_failed and not is_accepted:
             raise _Rejected(pb.Failure(code=409, message="the update was killed, or had failed before a reset"))
         try:
@@ -266,8 +272,35 @@ class Updates:
                 raise InvalidValue(f"this code can't read an update that the run has accepted: {error}") from None
             raise _Rejected(wire.to_failure(error)) from None
         if not is_accepted and update.validator is not None:
-            self._validate(update, partial(update.validator, variables, *args, **kwargs))
+            before = self._snapshot((variables, args, kwargs))
+            try:
+                self._validate(update, partial(update.validator, variables, *args, **kwargs))
+            finally:
+                self._is_tainted = before is not None and before != self._snapshot((variables, args, kwargs))
         return update, (args, kwargs)
+
+    def _snapshot(self, value: object) -> bytes | None:
+        """Encode what a validator gets. Return None from the first value on that is too large or can't be encoded."""
+        if not self._watches_validators:
+            return None
+        try:
+            encoded = _encode_attributes(value)
+        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+            encoded = None
+        self._watches_validators = encoded is not None and len(encoded) <= WATCHED_BYTES_MAX
+        return encoded
+
+    def _discard_changes(self, request: pb.UpdateRequest) -> None:
+        """Replay the run if a validator has changed something. A replay skips validators, so that would not last."""
+        if self._is_tainted:
+            logger.warning(
+                "the validator of %s/%s has changed the run's variables or its arguments; that is discarded, which "
+                "costs a replay. Change them in the update itself",
+                self._run.service,
+                request.handler,
+                extra={"holdfast": (self._invocation, True)},
+            )
+            raise self._journal.mark_and_replay(_marker(request))
 
     def _decode(self, signal: pb.Notification) -> tuple[HandlerDefinition, Arguments]:
         """Raises TerminalError for the caller, and DroppedField if another version must take the update."""
@@ -370,6 +403,20 @@ class _Rejected(Exception):
     def __init__(self, failure: pb.Failure) -> None:
         super().__init__()
         self.failure = failure
+
+
+def _marker(request: pb.UpdateRequest) -> str:
+    return f"(validator of {encode_invocation_id(request.id)} {request.run})"
+
+
+def _attributes(value: object) -> object:
+    """Stand in for an object that msgspec does not know."""
+    if isinstance(value, deque):
+        return list(cast("deque[object]", value))
+    return dict(vars(value)) if hasattr(value, "__dict__") and not callable(value) else id(value)
+
+
+_encode_attributes = msgspec.msgpack.Encoder(enc_hook=_attributes).encode
 
 
 def _interrupted() -> pb.Failure:

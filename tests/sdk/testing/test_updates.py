@@ -563,3 +563,23 @@ async def test_a_repeated_request_is_recognized_under_a_codec_that_encodes_diffe
         await engine.call(target, "tea", idempotency_key="1")
         with pytest.raises(IngressError, match="another body"):
             await engine.call(target, "pot", idempotency_key="1")
+
+
+@both_kinds
+async def test_what_a_validator_changes_is_discarded(main: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """A replay skips validators, so the change would otherwise last only until the next one."""
+    shop = Shop(main)
+
+    @shop.buy.validator
+    def careless(cart: Cart, item: str) -> bool:
+        cart.items.append(f"checked {item}")
+        return item != "knife"
+
+    async with Engine([shop.workflow], replay="never") as engine:
+        started = await engine.send(shop.run["k"])
+        assert (await failure_of(engine.call(shop.buy["k"], "knife")))[0] == 400
+        assert await engine.call(shop.add["k"], "tea") == 1
+        assert await engine.call(shop.buy["k"], "pot", timeout=None) == 2
+        await engine.call(shop.close["k"])
+        assert (await started.result(), shop.charged) == (["tea", "pot"], ["pot"])
+    assert "the validator of shop/buy has changed the run's variables" in caplog.text

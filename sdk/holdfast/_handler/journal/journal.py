@@ -462,6 +462,10 @@ class Journal:
         if self._late_marker is None and not self.commands_left:
             self._late_marker = name, self._next_completion_id
 
+    def mark_and_replay(self, name: str) -> ReplayNeeded:
+        """Record a marker here, and return the error that ends this attempt so that the handler is replayed."""
+        return self._record_late_marker(*(self._late_marker or (name, self._next_completion_id)))
+
     def _record_late_marker(self, name: str, completion_id: int) -> ReplayNeeded:
         self._late_marker = None
         self._record_marker(name, completion_id)

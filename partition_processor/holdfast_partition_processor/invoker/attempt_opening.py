@@ -159,6 +159,8 @@ class Opener:
         opening = _open_message(row, text_id, key, state, now_ms)
         if row.has_step_records:
             opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
+        if row.flow is not None and row.flow.is_batch:
+            opening.is_batch = True
         if stream.defers_input:
             opening.request_response = True
             opening.continued = attempt.activity > 0

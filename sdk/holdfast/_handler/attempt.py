@@ -175,7 +175,7 @@ class Attempt:
         self._environment = environment
         invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
         self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
-        self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec)
+        self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec, opening.is_batch)
         if self._payloads is not None:
             log_level = 0  # Log lines could reveal values that the codec hides.
         self._invocation = Invocation(

@@ -50,15 +50,15 @@ def _decode(definition: HandlerDefinition, body: bytes, fields: Sequence[ep.Newe
     return value
 
 
-def encode_results(path: str, items: list[Item] | None, returned: Any, write: Callable[[Any], bytes]) -> bytes:
-    """Return the result of a batch's run or, without ``items``, of a call that ran alone. Raises TerminalError."""
-    count = 1 if items is None else len(items)
+def encode_results(path: str, batch_size: int, returned: Any, write: Callable[[Any], bytes]) -> bytes:
+    """Return the result of a batch's run or, with a size of 0, of a call that ran alone. Raises TerminalError."""
+    count = batch_size or 1
     results = cast("Sequence[Any]", [None] * count if returned is None else returned)
     is_list = isinstance(results, list | tuple)
     if not is_list or len(results) != count:
         got = f"{len(results)} results" if is_list else f"a value of type {type(returned).__name__}"
         raise TerminalError(f"{path} returned {got} for a batch of {count}; return None, or one result for each item")
-    if items is not None:
+    if batch_size:
         return pack([_item_result(result, write) for result in results])
     if isinstance(results[0], TerminalError):
         raise results[0]

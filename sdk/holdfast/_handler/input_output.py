@@ -24,7 +24,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
-from holdfast_proto.gathering import BATCH_MARK, unpack_items
+from holdfast_proto.gathering import unpack_items
 from holdfast_proto.schemas import has_shape
 
 PATH_HEADER = "x-restate-ingress-path"
@@ -35,7 +35,8 @@ def decode_arguments(
     definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
-    if invocation.body.startswith(BATCH_MARK) and (items := unpack_items(invocation.body)):
+    if opening.is_batch and (items := unpack_items(invocation.body)):
+        invocation.batch_size = len(items)
         fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
         values = batches.decode_items(definition, items, fields, has_begun=journal.has_commands)
         return values if isinstance(values, Outcome) else ([values], {})
@@ -102,7 +103,7 @@ def issue_output(
     try:
         if error is None and definition.takes_batches:
             write = partial(_write_result, definition, invocation, journal)
-            results = batches.encode_results(definition.path, unpack_items(invocation.body), outcome.value, write)
+            results = batches.encode_results(definition.path, invocation.batch_size, outcome.value, write)
             _issue(journal, commands.output(results), b"")
         elif error is None:
             _issue(journal, commands.output(_write_result(definition, invocation, journal, outcome.value)), b"")

@@ -88,6 +88,8 @@ class Invocation(msgspec.Struct, eq=False):
     """The position in its trace, if OpenTelemetry is in use."""
     newer_fields: Sequence[ep.NewerField] = ()
     """The fields that newer versions have added to this code's types."""
+    batch_size: int = 0
+    """The number of items, if it is the run of a batch."""
     _headers: Mapping[str, str] | None = None
     _trace_id: str = ""
 

@@ -52,10 +52,11 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
-    __slots__ = ("_codec", "_coded_items", "_encodes_output")
+    __slots__ = ("_codec", "_coded_items", "_encodes_output", "_is_batch")
 
-    def __init__(self, codec: Codec) -> None:
+    def __init__(self, codec: Codec, is_batch: bool = False) -> None:
         self._codec = codec
+        self._is_batch = is_batch
         self._encodes_output = False
         self._coded_items: list[bool] | None = None  # For the run of a batch, which of its results to encode.
 
@@ -90,12 +91,8 @@ class AttemptPayloads:
             return body
         message = COMMAND_MESSAGES[code].FromString(body)
         _convert(message, _PAYLOADS[code], codec, decode)
-        if isinstance(message, pb.InputCommandMessage) and (batch := unpack_items(message.value.content)):
-            self._coded_items = [item.is_coded for item in batch]
-            self._encodes_output = any(self._coded_items)
-            message.value.content = pack([Item(_decoded_if_possible(codec, item.body)) for item in batch])
-        elif isinstance(message, pb.OutputCommandMessage):
-            self._convert_results(message, decode)
+        if self._is_batch:
+            self._decode_batch(message)
         if code in (*_CALLS, MessageType.INPUT):
             _convert_start(message, codec, decode)
             coded = _take_header(message)
@@ -144,6 +141,14 @@ class AttemptPayloads:
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
             headers.add(key=CODED_HEADER, value="1")
         return encode_frame(code, message.SerializeToString(), flags)
+
+    def _decode_batch(self, message: Message) -> None:
+        if isinstance(message, pb.InputCommandMessage) and (batch := unpack_items(message.value.content)):
+            self._coded_items = [item.is_coded for item in batch]
+            self._encodes_output = any(self._coded_items)
+            message.value.content = pack([Item(_decoded_if_possible(self._codec, item.body)) for item in batch])
+        elif isinstance(message, pb.OutputCommandMessage):
+            self._convert_results(message, decode)
 
     def _convert_results(self, output: pb.OutputCommandMessage, convert: Convert) -> bool:
         """Convert a batch's results one by one, as the node passes each to its caller. Return whether it has any."""

@@ -83,6 +83,7 @@ class Replay:
         )
         isolated.share_slices(environment)
         opening.MergeFrom(ep.Open(features=FEATURES, step_reports=True, items=EMITTED))
+        opening.is_batch = definition.takes_batches  # A recorded input tells by its mark whether it is one.
         self.attempt = Attempt(definition, opening, self, isolated)
 
     def run(self) -> None:

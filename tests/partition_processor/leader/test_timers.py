@@ -17,12 +17,14 @@ from holdfast_partition_processor.model.command import (
     AwaitEvent,
     HandlerType,
     InvokedBy,
+    JoinGathering,
     ResponseSink,
     ScheduleSpec,
     Target,
     TimerFired,
 )
-from holdfast_partition_processor.model.flow import Limit, LimitState
+from holdfast_partition_processor.model.flow import Flow, Limit, LimitState
+from holdfast_partition_processor.model.gathering import Member, Stamp
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
@@ -65,6 +67,9 @@ class Fixture:
                 subject[:16], subject[16:], ResponseSink(subject, 0, 0), "", service, False, 0, 0, 0, 0, 1
             )
             self.storage.put(t.EVENT_WAITS, subject[:16], made[17:], wait)
+        elif kind is TimerKind.GATHERING:
+            latest = JoinGathering(subject, Member(subject, 1), Stamp(0, 0, 0), target, Flow())
+            self.storage.put(t.GATHERINGS, b"", subject, t.Gathering(latest))
         elif kind is TimerKind.EXPIRE_STATE:
             self.storage.put(t.EXPIRING, b"", made, t.StateKey(t.object_group(service, subject.hex()), b"name"))
         elif kind is TimerKind.EXPIRE_PROMISE:

@@ -28,6 +28,7 @@ from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
+from holdfast_proto.gathering import Item, pack
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
 from tests.waiting import until
 
@@ -380,6 +381,24 @@ async def test_an_item_of_a_wrong_type_is_refused_alone() -> None:
         assert await outcomes(handles) == [2, "error 400", 6, "error 400"]
         await engine.settle()
         assert sorted(done, key=str) == [["failed", "four", 400], ["failed", "two", 400], [1, 3]]
+
+
+async def test_an_input_that_looks_like_a_batch_is_none() -> None:
+    service, body = Service("bytes"), pack([Item(b"1"), Item(b"2")])
+
+    @service.handler
+    async def echo(ctx: Context, data: bytes) -> bytes:
+        return data
+
+    @service.handler(batch=1, max_wait=1)
+    async def count(ctx: Context, numbers: list[int]) -> None: ...
+
+    @service.handler
+    async def forge(ctx: Context) -> None:
+        await ctx.call(Service("bytes").handler(name="count")(echo.definition.function), body)
+
+    async with Engine([service]) as engine:
+        assert await outcomes([await engine.send(echo, body), await engine.send(forge)]) == [body, "error 400"]
 
 
 async def test_an_item_that_fits_into_no_batch_is_refused() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import zlib
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ from holdfast import (
     Workflow,
     WorkflowContext,
 )
+from holdfast.replaying import check_journals
 from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import command as c
@@ -543,6 +545,26 @@ async def test_a_deployment_that_adds_or_removes_the_option_loses_no_call() -> N
         delayed = await engine.options(delay="1m").send(one, 3)
         await engine.deploy(SERVICES, take_over=True)
         assert await outcome(delayed) == 6
+
+
+def test_the_journals_of_runs_and_of_their_calls_replay(tmp_path: Path) -> None:
+    async def export() -> None:
+        async with Engine(SERVICES) as engine:
+            for number in (1, 2, 3, 99, 4, 5, 6):
+                await engine.send(double, number)
+            for text in "ab":
+                await engine.send(index, "a", text)
+            await engine.settle()
+            async for each in engine.invocations():
+                (tmp_path / f"{each.id}.journal").write_bytes(detail_of(engine, each.id).SerializeToString())
+
+    asyncio.run(export())
+    check_journals(SERVICES, tmp_path)
+    single = Service("app")
+    single.handler(name="double")(untyped(double).definition.function)
+    single.handler(name="index")(index.definition.function)
+    with pytest.raises(AssertionError, match="2 of "):
+        check_journals([single], tmp_path)
 
 
 async def test_the_runs_of_a_schedule_are_gathered() -> None:

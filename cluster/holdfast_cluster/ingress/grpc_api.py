@@ -520,12 +520,11 @@ def _run_start(ingress: Ingress, request: pb.SignalRequest) -> Invoke | None:
     """Return the call of the run that a signal starts if its key has none. Raises IngressError."""
     if not request.headers:
         return None
-    if START_HEADER not in request.headers or not request.invocation.HasField("workflow"):
+    headers = {name.lower(): value for name, value in request.headers.items()}
+    if START_HEADER not in headers or not request.invocation.HasField("workflow"):
         raise bad_request(f"a signal takes headers only to start a run: name a workflow key, and send {START_HEADER}")
-    workflow, headers = request.invocation.workflow, request.headers.items()
-    return ingress.run_start(
-        workflow.workflow_name, workflow.workflow_key, lambda run: of_grpc(headers, run.allowed_secrets), grpc_caller()
-    )
+    name, key = request.invocation.workflow.workflow_name, request.invocation.workflow.workflow_key
+    return ingress.run_start(name, key, lambda run: of_grpc(headers.items(), run.allowed_secrets), grpc_caller())
 
 
 def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:

@@ -25,6 +25,7 @@ from holdfast import (
 )
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.invocation import workflow_updates
+from holdfast_proto import ingress_pb2
 
 
 @dataclass
@@ -334,6 +335,19 @@ async def test_racing_updates_start_one_run() -> None:
         assert (await failure_of(engine.call(shop.add["k"].or_start(shop.run), "d")))[0] == 409
         await engine.advance("2d")
         assert await engine.call(shop.add["k"].or_start(shop.run), "d") == 1
+
+
+async def test_a_signal_that_starts_a_run_passes_on_no_secrets_however_they_are_spelt() -> None:
+    async def run(ctx: WorkflowContext) -> list[str]:
+        return sorted(ctx.headers)
+
+    shop = Shop(run)
+    request = ingress_pb2.SignalRequest(name="go", value=b"1")
+    request.invocation.workflow.workflow_name, request.invocation.workflow.workflow_key = "shop", "k"
+    request.headers.update({"x-holdfast-start": "null", "Authorization": "Bearer a", "Cookie": "b", "X-Tenant": "c"})
+    async with Engine([shop.workflow]) as engine:
+        await engine._connection.signal(request)
+        assert await engine.attach(shop.run["k"]) == ["x-tenant"]
 
 
 class Compressed:

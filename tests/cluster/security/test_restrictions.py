@@ -118,12 +118,30 @@ def test_the_lists_of_visible_fields_and_columns_name_only_ones_that_exist():
             "its step 'a' is retried after 2 failures; it last failed with 500: (hidden)",
         ),
         ("a sentence of a later release, with a secret", "(hidden)"),
+        ("it waits for updates", "it waits for updates"),
+        ("it was reset from entry 3", "it was reset from entry 3"),
+        ("it is an update, which its run inv_1 answers", "it is an update, which its run inv_1 answers"),
     ],
 )
 def test_only_the_known_beginning_of_a_cause_is_shown(text, shown):
     cause = pb.Cause(text=text, since_ms=7)
     redact(cause)
     assert (cause.text, cause.since_ms) == (shown, 7)
+
+
+def test_earlier_runs_and_the_waits_of_updates_are_status():
+    def invocation() -> pb.Invocation:
+        return pb.Invocation(
+            earlier_run_of="inv_1",
+            replaced_run_id="inv_2",
+            resets=[pb.InvocationReset(earlier_run_id="inv_3")],
+            waiting_for=["updates", "the answer of the run of shop/k", "receipt of the event paid['k'] (hidden)"],
+        )
+
+    shown = invocation()
+    shown.waiting_for[2] = "receipt of the event paid['k'] \"secret\""
+    redact(shown)
+    assert shown == invocation()
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,8 @@ _VISIBLE: Mapping[str, str] = {
     # invocations
     "ListInvocationsResponse": "next_page_token",
     "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
-    " on_failure on_failure_id",
+    " on_failure on_failure_id earlier_run_of replaced_run_id",
+    "InvocationReset": "earlier_run_id",
     "InvocationDetail": "",
     "JournalEntry": "type_name name issued_at details",
     "LogLine": "level",
@@ -57,7 +58,7 @@ _VISIBLE: Mapping[str, str] = {
     "MissingPartition": "reason",
     # jobs
     "ListJobsResponse": "",
-    "Job": "id deployment rate problem created_by services cancelled_by",
+    "Job": "id deployment from_step rate problem created_by services cancelled_by",
     "JobFilter": "service handler key scope deployment since until status attribute",
     "ListJobItemsResponse": "next_page_token",
     "JobItem": "id new_id message",
@@ -90,6 +91,8 @@ VISIBLE_FIELDS = {message: frozenset(fields.split()) for message, fields in _VIS
 _QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 _TARGET = r"\S+ "
 """The beginning of the description of a call. A blank precedes its input."""
+_EVENT = rf"[^\[]+\[{_QUOTED}\] "
+"""The name and the key of an event, which precede its value."""
 _FAILED = r"failed with \d+: "
 
 
@@ -101,6 +104,7 @@ _WAIT = _any_of(
     r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
     r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
     rf"(?:id of the )?call of {_TARGET}",
+    rf"updates$|the answer of the run of .*|receipt of the event {_EVENT}",
     r"its batch|the end of (?:its debounce|the call that it has cancelled)",
 )
 _CAUSE = _any_of(
@@ -117,6 +121,7 @@ _CAUSE = _any_of(
     r"its steps can't start: ",
     r"its deadline is at .*",
     r"it (?:is debounced|is an item of the batch|waits in a batch|waits for the end of).*",
+    r"it waits for updates$|it is an update, which its run .*|it was reset from entry \d+",
     r"it was stopped, and its handler has not ended yet: ",
     rf"(?:it is a suspect after|(?:its handler|its step {_QUOTED}) is the likely cause of) .*",
     rf"its step {_QUOTED} (?:has no outcome yet|is retried after \d+ failures?(?:; it last {_FAILED})?)",
@@ -127,7 +132,7 @@ _RESULT = _any_of(
 _WHOLE = _any_of(".*")
 _DETAILS: Mapping[int, re.Pattern[str]] = {
     MessageType.OUTPUT: _RESULT,
-    MessageType.PUBLISH_EVENT: _any_of(rf"[^\[]+\[{_QUOTED}\] "),
+    MessageType.PUBLISH_EVENT: _any_of(_EVENT),
     MessageType.CALL: _any_of(_TARGET),
     MessageType.ONE_WAY_CALL: _any_of(_TARGET),
     **dict.fromkeys(

@@ -130,7 +130,7 @@ def required_format(command: c.Command) -> int:
             return WORKFLOW_MESSAGES_FORMAT
         case c.Invoke(deployment=pin) if pin:
             return KEPT_CALLS_FORMAT
-        case c.Invoke(reruns_failed=True) | c.Invoke(follows_reset=True) | c.RunJobItem(action=c.ResetInvocation()):
+        case c.Invoke(reruns_failed=True) | c.Invoke(follows_reset=True):
             return RESET_FORMAT
         case c.Invoke(is_repeated=True):
             return STABLE_REFERENCES_FORMAT
@@ -162,6 +162,8 @@ def required_format(command: c.Command) -> int:
             return GATHERINGS_FORMAT
         case c.Ingest(message=message):
             return required_format(message)
+        case c.RunJobItem(action=action) if action is not None:
+            return max(3, required_format(action))
         case c.RestartInvocation(calls=calls):
             return max((flow_format(call.flow) for _, call in calls), default=1)
         case c.ScheduleFired(call=c.ResolvedCall(flow=flow)) | c.RunSchedule(call=c.ResolvedCall(flow=flow)):

@@ -15,6 +15,7 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
     Target,
 )
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
@@ -108,6 +109,16 @@ def test_only_expiring_state_needs_a_newer_format():
 
     assert release.required_format(stored(kept_ms=5)) == 2
     assert release.required_format(stored()) == 1
+
+
+def test_the_item_of_a_job_needs_the_format_of_its_action():
+    def needed(action: c.JobAction | None) -> int:
+        return release.required_format(c.RunJobItem("job_1", invocation_id(1), 0, action))
+
+    call = ResolvedCall(TARGET, flow=Flow(deadline_ms=5))
+    assert needed(c.RestartInvocation(invocation_id(1), invocation_id(2), calls=((1, call),))) == 4
+    assert needed(c.ResetInvocation(invocation_id(1), 1)) == 4
+    assert (needed(OLD), needed(None)) == (3, 3)
 
 
 async def test_calls_lose_their_traces_until_all_nodes_can_store_them():

@@ -1,7 +1,7 @@
 """Results of calls and answers to awakeables that arrive after their invocation has failed. A reset delivers them.
 
 Nobody would send them again: the sender of an answer is told that it was accepted, and a callee may be purged first.
-They are rows of OUTPUT, under their keys in COMPLETED_COMMANDS, and are deleted with the invocation.
+They are rows of OUTPUT, under their keys in COMPLETED_COMMANDS, and are deleted with the journal.
 """
 
 from __future__ import annotations
@@ -38,6 +38,12 @@ def keep(context: ApplyContext, update: InvocationUpdate, key: bytes, notificati
         return
     if storage.get(t.COMPLETED_COMMANDS, update.sub, key) is None and storage.get(t.OUTPUT, update.sub, key) is None:
         storage.put(t.OUTPUT, update.sub, key, notification)
+
+
+def discard(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Delete the kept notifications of an invocation that loses its journal, and so can't be reset any more."""
+    if context.format >= RESET_FORMAT and update.row.failure is not None:
+        context.storage.delete_group(t.OUTPUT, update.sub)
 
 
 def read(context: ApplyContext, update: InvocationUpdate) -> dict[bytes, bytes]:

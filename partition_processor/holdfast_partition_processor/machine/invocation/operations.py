@@ -46,8 +46,10 @@ def apply_purge(context: ApplyContext, command: c.Purge) -> None:
     elif update.row.status is not Status.COMPLETED:
         context.reply(command.request, Outcome.NOT_COMPLETED)
     else:
-        for each in update.row.earlier_runs:  # They hold the same data.
-            if (earlier := load(context, each)) is not None:
+        earlier_runs = update.row.earlier_runs  # They hold the same data.
+        while earlier_runs:
+            if (earlier := load(context, earlier_runs.pop())) is not None:
+                earlier_runs += earlier.row.earlier_runs  # A run that has replaced another lists only that one.
                 retention.purge(context, earlier)
         if not command.journal_only:
             retention.purge(context, update)

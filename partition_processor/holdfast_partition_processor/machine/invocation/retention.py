@@ -22,7 +22,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import original_input, references
+from holdfast_partition_processor.machine.invocation import late_results, original_input, references
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.queries import result_value
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
@@ -105,6 +105,7 @@ def purge_journal(context: ApplyContext, update: InvocationUpdate) -> None:
     row = update.row
     if row.failure is None and row.output_index and context.format >= RESULT_IN_JOURNAL_FORMAT:
         context.storage.put(t.OUTPUT, update.sub, b"", result_value(context.storage, row))
+    late_results.discard(context, update)
     _clear_journal(context, update)
 
 

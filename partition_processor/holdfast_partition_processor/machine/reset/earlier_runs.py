@@ -68,6 +68,8 @@ def keep(context: ApplyContext, row: Invocation) -> bytes:
     for table in _COPIED:
         for key, value in list(storage.scan(table, source)):
             storage.put(table, sub, key, value)
+    if (result := storage.get(t.OUTPUT, source, b"")) is not None:  # The item of a batch has no Output frame.
+        storage.put(t.OUTPUT, sub, b"", result)
     context.set_timer(completed_ms + copy.journal_retention_ms, t.timer(t.TimerKind.PURGE, copy_id))
     context.actions.append(StallChanged(copy))  # Report it to the leader, for listings.
     return copy_id

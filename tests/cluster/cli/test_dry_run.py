@@ -69,6 +69,7 @@ def test_a_dry_run_describes_the_effect_and_changes_nothing(
     deployments = real.json("deployments", "list")["deployments"]  # Other tests on this node may have added some.
     [deployment] = [each for each in deployments if "desk" in str(each)]
     invocation_id, deployment_id = invocation["id"], deployment["id"]
+    drained = ", ".join(each["id"] for each in real.json("deployments", "list", "--drained")["deployments"])
     effects = {
         ("call", f"counter/{key}/add", "1"): f"start counter/{key}/add at {deployment_id}",
         ("send", "greeter/greet", '"Ada"'): f"start greeter/greet at {deployment_id}",
@@ -86,7 +87,7 @@ def test_a_dry_run_describes_the_effect_and_changes_nothing(
             "private=",
         ): "set private of greet from false to the value in the code",
         ("deployments", "remove", deployment_id, "--force"): f"remove {deployment_id}",
-        ("deployments", "remove", "--drained"): "remove nothing",
+        ("deployments", "remove", "--drained"): f"remove {drained or 'nothing'}",
         ("cluster", "drain", "node-1"): "move the 4 partitions on node-1",
         ("cluster", "add", "node-7"): "admit node-7, which is not known yet",
         ("cluster", "remove", "node-1", "--force"): "remove node-1, which holds 4 partitions",

@@ -42,14 +42,14 @@ def encode_command(command: Command) -> tuple[bytes, Command]:
     """Return the bytes of a command, and the command as every replica reads it from them. Raises msgspec's errors.
 
     Reading the command back keeps an unreadable one out of the log, where it would stop the partition for good. Effects
-    keep their parsed frames instead, unless they carry limits, which are computed from a call's input."""
+    keep their parsed frames instead, unless they may carry limits, which are computed from a call's input."""
     if type(command) is not Effects:
         encoded = _encoder.encode(command)
         return encoded, _command_decoder.decode(encoded)
     encoded = _encoder.encode(replace(command, frames=[*map(_logged_fields, command.frames)]))
     for frame in command.frames:
         call = frame.resolved
-        if type(frame) is not ParsedFrame or (call is not None and (call.flow is not None or call.start is not None)):
+        if type(frame) is not ParsedFrame or (call is not None and (call.flow or call.start or call.event)):
             return encoded, _command_decoder.decode(encoded)
     return encoded, command
 

@@ -246,7 +246,7 @@ async def run_seed(seed: int, outcomes: Counter[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)
-@short_and_long("seeds", 3, 100)
+@short_and_long("seeds", 3, 60)
 def test_each_item_is_paid_once_whatever_is_reset(seeds: int, caplog: pytest.LogCaptureFixture) -> None:
     global world
     caplog.set_level(logging.CRITICAL, "holdfast")

@@ -1971,6 +1971,7 @@ class IssuedAt(_message.Message):
     AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     UNDO_FIELD_NUMBER: _builtins.int
     CANCELLED_AFTER_FIELD_NUMBER: _builtins.int
+    DRAWN_AFTER_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -1987,6 +1988,8 @@ class IssuedAt(_message.Message):
     """of a Run with that option"""
     cancelled_after: _builtins.int
     """Of each command after the handler has seen a cancellation: how many commands it had issued before the first one."""
+    drawn_after: _builtins.int
+    """of a Run: as in Undo, if other commands lie between that draw and the step"""
     @_builtins.property
     def undo(self) -> Global___Undo:
         """of a Run or a Call that a saga issues to undo its block"""
@@ -2003,17 +2006,22 @@ class IssuedAt(_message.Message):
         at_most_once: _builtins.bool = ...,
         undo: Global___Undo | None = ...,
         cancelled_after: _builtins.int | None = ...,
+        drawn_after: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cancelled_after: _TypeAlias = _typing.Literal["cancelled_after"]  # noqa: Y015
     _WhichOneofArgType__cancelled_after: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after"]  # noqa: Y015
+    _WhichOneofReturnType__drawn_after: _TypeAlias = _typing.Literal["drawn_after"]  # noqa: Y015
+    _WhichOneofArgType__drawn_after: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after"]  # noqa: Y015
     _WhichOneofReturnType__read_signals: _TypeAlias = _typing.Literal["read_signals"]  # noqa: Y015
     _WhichOneofArgType__read_signals: _TypeAlias = _typing.Literal["_read_signals", b"_read_signals"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cancelled_after) -> _WhichOneofReturnType__cancelled_after | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__drawn_after) -> _WhichOneofReturnType__drawn_after | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__read_signals) -> _WhichOneofReturnType__read_signals | None: ...
 

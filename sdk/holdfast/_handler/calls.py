@@ -93,6 +93,8 @@ class Calls(msgspec.Struct, eq=False):
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs)
+        if self._invocation.references:
+            self._invocation.references.give_to_call(parameter)
         if handler.start is not None:
             headers = with_start(handler, headers)
         id_number, number = journal.completion_id(), journal.completion_id()
@@ -211,6 +213,8 @@ class Calls(msgspec.Struct, eq=False):
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs)
+        if self._invocation.references:
+            self._invocation.references.give_to_call(parameter)
         if handler.start is not None:
             if delay is not None:
                 raise UsageError(f"an update that starts its run takes no delay, in {caller()}")

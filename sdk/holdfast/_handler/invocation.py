@@ -15,6 +15,7 @@ import msgspec
 
 from holdfast._handler.emitter import Emitter
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.resets import References
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.emitted_items import EmittedItems
 from holdfast._handler.steps.notes import StepNotes
@@ -90,6 +91,8 @@ class Invocation(msgspec.Struct, eq=False):
     """The fields that newer versions have added to this code's types."""
     batch_size: int = 0
     """The number of items, if it is the run of a batch."""
+    references: References | None = None
+    """What the handler has drawn with ``ctx.uuid()``; None until it draws."""
     _headers: Mapping[str, str] | None = None
     _trace_id: str = ""
 

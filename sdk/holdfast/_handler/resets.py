@@ -13,8 +13,9 @@ from typing import Any
 import msgspec
 
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.step_identity import arguments_field
+from holdfast._handler.journal.step_identity import arguments_field, references_in
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.protocol_pb2 import IssuedAt
 
 
 class Reference(msgspec.Struct, gc=False):
@@ -24,19 +25,33 @@ class Reference(msgspec.Struct, gc=False):
     """The number of commands that preceded it."""
     step: int = 0
     """The completion id of the first step that got it; 0 if none has."""
+    is_sent: bool = False
+    """Whether a call has carried it."""
     is_undone: bool = False
 
 
 class References(dict[bytes, Reference]):
     """The references of one attempt, by their digits."""
 
+    def give_to_step(self, passed: list[bytes], step: int, position: int) -> bytes:
+        """Note the references that a step gets. Return the mark for its command, if one was drawn before another."""
+        for each in passed:
+            self[each].step = self[each].step or step
+        drawn = min(self[each].position for each in passed)
+        return IssuedAt(drawn_after=drawn).SerializeToString() if drawn < position else b""
+
+    def give_to_call(self, parameter: bytes) -> None:
+        """Note the references in a call's argument."""
+        for each in references_in(parameter, self):
+            self[each].is_sent = True
+
     def undo(self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int | None:
-        """Note the references that an undo gets. Return the position of the first, or None if it gets none."""
+        """Note the references that an undo gets. Return the position of the first that a step or a call has got."""
         passed: list[bytes] = []
         arguments_field(action, args, kwargs, self, passed)
         for each in passed:
             self[each].is_undone = True
-        return min((self[each].position for each in passed), default=None)
+        return min((self[each].position for each in passed if self[each].step or self[each].is_sent), default=None)
 
     def steps_not_undone(self, since: int) -> list[int]:
         """Return the steps that got a reference which was drawn from this position on, and which no undo got."""

@@ -392,6 +392,128 @@ async def test_work_of_an_earlier_run_that_the_undone_run_has_not_reached_needs_
             await reset(engine, handle.id)
 
 
+async def reported(ctx: Context, error: TerminalError) -> None:
+    await ctx.run(note, "reported")
+
+
+async def refund_with_its_own_uuid(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(note, f"refund {ctx.id} as {ctx.uuid()}")
+        await ctx.run(charge, ctx.id)
+        await ctx.run(ship)
+
+
+async def paid_by_signal(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(refund, reference := ctx.uuid())
+        await ctx.run(note, f"invoice {reference}")
+        ctx.send_signal(ctx.id, "paid", True)
+        await ctx.signal("paid", bool)
+        await ctx.run(ship)
+
+
+async def refund_by_signal(ctx: Context) -> None:
+    await ctx.run(charge, ctx.uuid())
+    try:
+        await ctx.run(ship)
+    except TerminalError:
+        ctx.send_signal(ctx.id, "refund")
+        raise
+
+
+async def refund_by_cancellation(ctx: Context) -> None:
+    payment = await ctx.send(slow).invocation_id
+    try:
+        await ctx.run(ship)
+    except TerminalError:
+        ctx.cancel(payment)
+        raise
+
+
+@pytest.mark.parametrize(
+    ("handler", "problem"),
+    [
+        (refund_by_cancellation, "may have undone shop/slow"),
+        (refund_with_its_own_uuid, "shares no ctx.uuid"),
+        (paid_by_signal, "would receive paid"),
+        (refund_by_signal, "refund .* may have undone charge"),
+    ],
+)
+async def test_what_may_ship_an_order_unpaid_needs_force(handler: Any, problem: str) -> None:
+    service = Service("s")
+    order = service.handler(handler)
+    async with Engine([service, shop]) as engine:
+        handle = await failed(engine, order)
+        with pytest.raises(IngressError, match=problem):
+            await reset(engine, handle.id)
+
+
+async def test_an_undone_step_can_not_be_forced_to_run_with_its_old_reference() -> None:
+    service = Service("s")
+
+    @service.handler(on_failure=service.handler(reported))
+    async def order(ctx: Context) -> None:
+        reference = ctx.uuid()
+        await ctx.sleep(1)
+        await ctx.run(charge, reference)
+        await ctx.run(ship)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        with pytest.raises(IngressError, match="from entry 1 or earlier"):
+            await reset(engine, handle.id, "charge", force=True)
+        await reset(engine, handle.id, "1", force=True)
+        await handle.result()
+        assert len(world.seen) == 2
+
+
+async def test_a_callee_and_its_caller_may_each_have_undone_the_work_of_the_other() -> None:
+    service = Service("s")
+
+    @service.handler(on_failure=service.handler(reported))
+    async def send(ctx: Context) -> None:
+        await ctx.run(ship)
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        await ctx.run(charge, ctx.uuid())
+        await ctx.call(send)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        await reset(engine, handle.id)
+        with pytest.raises(TerminalError, match="may have undone the work of its caller"):
+            await handle.result()
+        [[callee]] = await rows(engine, "SELECT id FROM sys_invocation WHERE target_handler_name = 'send'")
+        with pytest.raises(IngressError, match="has got its failure"):
+            await reset(engine, callee)
+        await reset(engine, callee, force=True)
+        await reset(engine, handle.id)
+        await handle.result()
+        assert world.events == ["charge", "reported", "ship"]
+
+
+async def test_a_saga_whose_charge_is_a_call_is_done_again_with_a_new_reference() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def pay(ctx: Context, reference: UUID) -> None:
+        await ctx.run(charge, reference)
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := ctx.uuid())
+            await ctx.call(pay, reference)
+            await ctx.run(ship)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        await reset(engine, handle.id)
+        await handle.result()
+        assert world.paid == {world.seen[1]}
+
+
 async def test_an_undo_that_failed_is_finished_and_not_skipped() -> None:
     service = Service("s")
 
@@ -775,3 +897,35 @@ async def test_a_handler_asks_for_a_new_run_and_only_of_a_workflow(engine: Engin
         await engine.send(slow, rerun_failed=True)
     with pytest.raises(IngressError, match="true or false"):
         await engine.send(place["o"], headers={"x-holdfast-rerun-failed": "yes please"})
+
+
+async def test_a_failed_run_is_not_replaced_while_its_failure_handler_needs_its_state() -> None:
+    workflow = Workflow("w")
+
+    @workflow.handler
+    async def report(ctx: WorkflowSharedContext, error: TerminalError) -> None:
+        await ctx.sleep("1h")
+
+    @workflow.main(on_failure=report)
+    async def run(ctx: WorkflowContext) -> None:
+        await ctx.run(ship)
+
+    async with Engine([workflow]) as engine:
+        await failed(engine, run["w"])
+        assert (await engine.send(run["w"], rerun_failed=True)).previously_accepted
+        await engine.advance("2h")
+        assert not (await engine.send(run["w"], rerun_failed=True)).previously_accepted
+
+
+async def test_an_item_of_a_batch_needs_force() -> None:
+    service = Service("s")
+
+    @service.handler(batch=2, max_wait="1s")
+    async def send(ctx: Context, items: list[int]) -> None:
+        await ctx.run(charge, ctx.uuid())
+        await ctx.run(ship)
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, send, 1)
+        with pytest.raises(IngressError, match="earlier batch"):
+            await reset(engine, handle.id)

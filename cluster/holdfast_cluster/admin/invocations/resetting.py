@@ -16,7 +16,7 @@ from holdfast_partition_processor.machine.reset.plan import ResetPlan, ResetRefu
 from holdfast_partition_processor.machine.reset.recorded_run import listed
 from holdfast_partition_processor.machine.reset.reset import repeated_reset
 from holdfast_partition_processor.model.action import Reply
-from holdfast_partition_processor.model.command import HandlerType, InvokedBy, ResetInvocation
+from holdfast_partition_processor.model.command import HandlerType, ResetInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
@@ -96,5 +96,3 @@ def _notes(plan: ResetPlan, now_ms: int) -> Iterator[str]:
         yield f"the timer of {listed(due)} is kept and has run out; to start it again, reset from its entry"
     if not plan.repeated_steps and plan.cut == row.output_index and run.cancellation is None:
         yield "no step runs again, so the handler ends as before unless its code has changed"
-    if row.by is InvokedBy.SERVICE and row.status is Status.COMPLETED:
-        yield f"if {encode_invocation_id(row.by_id)} awaited it, that has the earlier result; reset it too"

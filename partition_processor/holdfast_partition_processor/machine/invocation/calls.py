@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.invocation import (
+    failure_handler,
     late_results,
     left_calls,
     lifecycle,
@@ -28,7 +29,7 @@ from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
-from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -56,7 +57,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
     ):
         retention.purge(context, update)
         update = None
-    elif update is not None and command.reruns_failed and _is_failed_workflow(update):
+    elif update is not None and command.reruns_failed and _may_be_replaced(context, update.row):
         _replace_failed_run(context, update, command)
         return
     elif update is not None and command.follows_reset and update.row.by_id == command.by_id:
@@ -99,8 +100,15 @@ def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
     return bool(command.by_id) or (command.idempotency_key is None and not retention.is_workflow(row))
 
 
-def _is_failed_workflow(update: InvocationUpdate) -> bool:
-    return retention.is_workflow(update.row) and update.row.failure is not None
+def _may_be_replaced(context: ApplyContext, run: Invocation) -> bool:
+    """Return whether a workflow's run has failed, and no failure handler still needs its state."""
+    if not retention.is_workflow(run) or run.failure is None:
+        return False
+    handler = None if run.flow is None else run.flow.on_failure
+    if handler is None or handler.service != run.target.service:
+        return True
+    report = load(context, failure_handler.callee_id(run, handler))
+    return report is None or report.row.status is _COMPLETED
 
 
 def _replace_failed_run(context: ApplyContext, failed: InvocationUpdate, command: c.Invoke) -> None:

@@ -48,6 +48,7 @@ from holdfast_partition_processor.model.command import (
     Failure,
     HandlerType,
     Invoke,
+    InvokedBy,
     Kill,
     LeaveLimit,
     LimitTaken,
@@ -57,7 +58,7 @@ from holdfast_partition_processor.model.event import Origin
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
+from holdfast_partition_processor.model.release import RESET_FORMAT, STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
@@ -444,6 +445,8 @@ def finish(
         list_reads.release(context, update)
     if (retention_ms := retention.retention_ms(row)) > 0:
         large_reads.drop_values(context, update)
+        if failure is not None and context.format >= RESET_FORMAT and any(row.by_id == s.caller for s in row.sinks):
+            update.row = replace(update.row, has_failed_its_caller=row.by is InvokedBy.SERVICE)
         update.save(
             context, _COMPLETED,
             completed_ms=context.now_ms, failure=failure, sinks=(), waiting=None, next_retry_ms=0,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 
 from google.protobuf.message import DecodeError
 
@@ -80,8 +81,10 @@ class ResetPlan:
             raise ResetRefused(Outcome.CONFLICT, problem)
 
 
-def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int) -> ResetPlan:
-    """``from_step`` is as in `ResetInvocation`. Raises ResetRefused."""
+def plan_reset(
+    storage: t.Storage, row: Invocation, from_step: str, now_ms: int, with_caller: bool = False
+) -> ResetPlan:
+    """``from_step`` is as in `ResetInvocation`, and ``with_caller`` is true for `ResetCallee`. Raises ResetRefused."""
     _check_row(row)
     run = _read_run(storage, row)
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
@@ -101,21 +104,30 @@ def plan_reset(storage: t.Storage, row: Invocation, from_step: str, now_ms: int)
         done_before = [each for each in done_before if each.index < start]
     repeats_done = [each for each in done_before if each.index >= cut]
     renews = bool(undos) or (bool(repeats_done) and (bool(cleanup) or reporter is not None))
+    if renews:
+        _check_references_are_renewed(run, cut, repeats_done)
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += kept_updates.doubts(run, cut, renews)
     doubts += _repetition_doubts(run, cut, undos, renews)
     if renews:
         doubts += _forgotten_work_doubts(row, run.commands_before(trigger))
+        doubts += _stale_message_doubts(run, cut)
     if renews and repeats_done:
         doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
     elif repeats_done and not from_step:
         doubts.append(f"{listed(repeats_done)} would run again, because it ran under a permit that must be taken again")
-    if done_before and cleanup:
-        doubts.append(f"it went on to run {listed(cleanup)}, which may have undone {listed(done_before)}")
-    if done_before and reporter is not None:
+    at_risk = listed(done_before) or ("the work of its caller" if with_caller else "")
+    if at_risk and cleanup:
+        doubts.append(f"it went on to run {listed(cleanup)}, which may have undone {at_risk}")
+    if at_risk and reporter is not None:
         report = encode_invocation_id(failure_handler.callee_id(row, reporter))
-        doubts.append(f"its failure handler {reporter.handler} ({report}) may have undone {listed(done_before)}")
+        doubts.append(f"its failure handler {reporter.handler} ({report}) may have undone {at_risk}")
+    if row.has_failed_its_caller and not with_caller:
+        caller = encode_invocation_id(row.by_id)
+        doubts.append(f"its caller {caller} has got its failure, and may have undone work; a reset of that resets both")
+    if row.failure is not None and row.flow is not None and row.flow.gather is not None and row.flow.gather.batch:
+        doubts.append("its item would join a new batch, although its earlier batch may have done some of the work")
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
     return ResetPlan(run, cut, reopened, renews, state, tuple(doubts))
@@ -266,6 +278,14 @@ def _check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
         raise ResetRefused(Outcome.CONFLICT, f"a saga was undone by {listed(undos)}, but {what}; {advice}")
 
 
+def _check_references_are_renewed(run: RecordedRun, cut: int, steps: list[Entry]) -> None:
+    """Raise ResetRefused if a step that may have been undone would keep its reference, which was drawn earlier."""
+    for step in steps:
+        if step.issued_at.HasField("drawn_after") and (start := run.index_after(step.issued_at.drawn_after)) < cut:
+            problem = f"{step} may have been undone, but would keep its ctx.uuid(), which was drawn earlier"
+            raise ResetRefused(Outcome.CONFLICT, f"{problem}; reset it from entry {start} or earlier")
+
+
 def check_restart(storage: t.TableReader, row: Invocation, keep_through: int) -> None:
     """Raise ResetRefused if a restart of a completed invocation would keep what a saga has undone."""
     if row.journal_length <= ENTRIES_MAX:
@@ -306,7 +326,8 @@ def _cleanup(run: RecordedRun, cut: int) -> tuple[int, list[Entry]]:
         trigger = next((each.index + 1 for each in run.steps if each.index >= cut), None)
     if trigger is None:
         return run.end, []
-    return trigger, [each for each in run.steps if each.index >= trigger and not each.issued_at.HasField("undo")]
+    acts = sorted((*run.steps, *run.messages()), key=attrgetter("index"))
+    return trigger, [each for each in acts if each.index >= trigger and not each.issued_at.HasField("undo")]
 
 
 def _unfinished(run: RecordedRun, undos: list[Entry]) -> list[Entry]:
@@ -320,7 +341,7 @@ def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
         yield f"the undoing of a saga has not finished at {listed(unfinished)}, so its work may be done twice"
     if unknown := [each for each in undos if not each.issued_at.undo.HasField("drawn_after")]:
         yield (
-            f"{listed(unknown)} got no ctx.uuid() that a reset can renew, so a provider may take the repeated work for "
+            f"{listed(unknown)} shares no ctx.uuid() with a step or call, so a provider may take the repeated work for "
             "a duplicate of what was undone (ctx.id, ctx.key and the input stay the same)"
         )
 
@@ -346,6 +367,22 @@ def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: b
     ]
     if lasting:
         yield f"{listed(lasting)} would run again with new references, and may not have been undone"
+
+
+def _stale_message_doubts(run: RecordedRun, cut: int) -> Iterator[str]:
+    """Yield the doubts about signals, events and promises that belong to work which was undone."""
+    dropped = run.entries[cut - 1 : run.end - 1]
+    received = [
+        each
+        for each in dropped
+        if (each.code == M.SIGNAL and each.message.HasField("signal_name"))
+        or (each.code == M.GET_PROMISE and run.has_succeeded(each))
+        or (each.code == M.AWAIT_EVENT and not each.message.cancels and run.has_succeeded(each))
+    ]
+    if received:
+        yield f"it would receive {listed(received)} again, which may report work that was undone, such as a payment"
+    if keyed := [each for each in dropped if each.code == M.PUBLISH_EVENT and each.message.HasField("idempotency_key")]:
+        yield f"{listed(keyed)} has an idempotency key, so its subscribers would not do their work again"
 
 
 def _forgotten_work_doubts(row: Invocation, reached: int) -> Iterator[str]:

@@ -18,6 +18,7 @@ from holdfast_proto.identifiers import encode_invocation_id
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
 _WITH_EFFECT = CALLS | {M.RUN, M.PUBLISH_EVENT}
+_MESSAGES = frozenset({M.SEND_SIGNAL, M.SIGNAL_WORKFLOW, M.COMPLETE_AWAKEABLE, M.COMPLETE_PROMISE})
 NAME_CHARACTERS_MAX = 100
 TAIL_ENTRIES = 1_000
 
@@ -54,12 +55,14 @@ class Entry:
 
     @property
     def name(self) -> str:
-        """What operators call a command; empty if it has no name."""
+        """What operators call it; empty if it has no name."""
         if self.code in CALLS:
             return f"{self.message.service_name}/{self.message.handler_name}"
         if self.code == M.PUBLISH_EVENT:
             return str(self.message.event)
-        return self.message.name if self.code in (M.RUN, M.SLEEP) else ""
+        if self.code == M.SIGNAL:
+            return str(self.message.signal_name)
+        return self.message.name if self.code in (M.RUN, M.SLEEP, M.SEND_SIGNAL, M.SIGNAL_WORKFLOW) else ""
 
     def __str__(self) -> str:
         return f"{self.name[:NAME_CHARACTERS_MAX]} (entry {self.index})" if self.name else f"entry {self.index}"
@@ -134,6 +137,20 @@ class RecordedRun:
 
     def commands_before(self, index: int) -> int:
         return self.entries[index - 2].number if index > 1 else 0
+
+    def messages(self) -> list[Entry]:
+        """Return the commands that tell other invocations something, except those that cancel an awaited callee."""
+        awaited = {self.callee_of(each) for each in self.commands if each.code == M.CALL}
+        return [
+            each
+            for each in self.commands
+            if each.code in _MESSAGES
+            and not (
+                each.code == M.SEND_SIGNAL
+                and each.message.idx == SIGNAL_CANCEL
+                and each.message.target_invocation_id in awaited
+            )
+        ]
 
     def cancelled_callees(self, before: int) -> set[str]:
         """Return the invocations that the handler has cancelled before that index."""

@@ -87,7 +87,7 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
     failure = callee.row.failure
     if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == lifecycle.KILLED):
         try:
-            plan = plan_reset(context.storage, callee.row, "", context.now_ms)
+            plan = plan_reset(context.storage, callee.row, "", context.now_ms, with_caller=True)
             plan.check(force=False)
         except ResetRefused as refused:
             if sink is not None:

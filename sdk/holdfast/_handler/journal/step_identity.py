@@ -98,6 +98,12 @@ def arguments_field(
     return _ARGUMENTS_PREFIX + crc32(content).to_bytes(4)
 
 
+def references_in(content: bytes, references: Container[bytes]) -> list[bytes]:
+    """Return those of ``references`` that occur in an encoded value."""
+    found = (each.replace(b"-", b"") for each in _REFERENCE.findall(content))
+    return [each for each in found if each in references]
+
+
 def _unless_generated(references: Container[bytes], passed: list[bytes] | None, found: re.Match[bytes]) -> bytes:
     text = found[0]
     if (digits := text.replace(b"-", b"")) in references:

@@ -52,4 +52,6 @@ def succeed_at(context, attempt):
 
 @task
 def open_connections():
-    return [each.alias for each in connections.all(initialized_only=True) if each.connection is not None]
+    """Return the open connections, without the one that an earlier step in this thread may keep by its setting."""
+    opened = (each.alias for each in connections.all(initialized_only=True) if each.connection is not None)
+    return [alias for alias in opened if alias != "persistent"]

@@ -31,6 +31,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
 from holdfast_proto.gathering import Item, pack
+from holdfast_proto.identifiers import encode_invocation_id
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
 from tests.waiting import until
 
@@ -631,6 +632,40 @@ async def test_a_failed_call_that_is_reset_is_gathered_again() -> None:
             await engine.reset(handle.id, from_step="1", force=True)
         later = await engine.send(index, "a", "later")
         assert await outcomes([ended, later, item]) == ["error 409", "later", 2]
+
+
+async def test_resets_never_repeat_both_a_batch_and_its_items() -> None:
+    service, is_broken = Service("bank"), True
+
+    def book() -> None:
+        if is_broken:
+            raise TerminalError("down")
+        note("booked")
+
+    @service.handler(batch=2, max_wait="1s")
+    async def pay(ctx: Context, cents: list[int]) -> None:
+        await ctx.run(note, "paid")
+        await ctx.run(book)
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        await ctx.call(pay, 1)
+
+    async with Engine([service]) as engine:
+        caller, item = await engine.send(order), await engine.send(pay, 2)
+        assert await outcomes([caller, item]) == ["error 500"] * 2
+        run, is_broken = encode_invocation_id(row_of(engine, item.id).membership.other), False
+        await engine.reset(caller.id)
+        with pytest.raises(TerminalError, match=f"item of the batch {run}"):
+            await caller.result()
+        with pytest.raises(IngressError, match=f"item of the batch {run}"):
+            await engine.reset(item.id, force=True)
+        with pytest.raises(IngressError, match="may have undone work"):
+            await engine.reset(run)
+        submit(engine, lambda id: c.RestartInvocation(id, id[:8] + bytes(16), 0), run)
+        await engine.reset(run, force=True)
+        await engine.advance("1m")
+        assert done == ["paid", "booked"]
 
 
 # ------------------------------------------------------------ refusals

@@ -917,7 +917,7 @@ async def test_a_failed_run_is_not_replaced_while_its_failure_handler_needs_its_
         assert not (await engine.send(run["w"], rerun_failed=True)).previously_accepted
 
 
-async def test_an_item_of_a_batch_needs_force() -> None:
+async def test_an_item_of_a_batch_is_not_reset() -> None:
     service = Service("s")
 
     @service.handler(batch=2, max_wait="1s")
@@ -927,5 +927,5 @@ async def test_an_item_of_a_batch_needs_force() -> None:
 
     async with Engine([service]) as engine:
         handle = await failed(engine, send, 1)
-        with pytest.raises(IngressError, match="earlier batch"):
+        with pytest.raises(IngressError, match="item of the batch"):
             await reset(engine, handle.id)

@@ -136,7 +136,7 @@ def leave_out(context: ApplyContext, run: bytes, positions: Collection[int]) -> 
     items = unpack_items(_parsed(first.raw[HEADER_BYTES:]).value.content) or []
     members = list(context.storage.scan(t.BATCH_ITEMS, run))
     if len(members) != len(items):
-        return None  # The run was restarted, so its calls have been answered.
+        return None  # The run was reset after its end, so its calls have been answered.
     kept: list[Item] = []
     for position, (sub, held) in enumerate(members):
         if position in positions:

@@ -34,6 +34,7 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep, take_signal_as_sent
 from holdfast_partition_processor.machine.journal.notification import completion_key, signal_key
 from holdfast_partition_processor.machine.limits import recorded_holds
+from holdfast_partition_processor.machine.reset import batched_work
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -97,6 +98,8 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
         return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
     if row.target.type in _WORKFLOW:
         return Outcome.INVALID, WORKFLOW_REFUSED
+    if row.flow is not None and row.flow.is_batch:
+        return Outcome.INVALID, batched_work.RESTART_REFUSED
     if row.journal_purged:
         return Outcome.GONE, ""
     last = (row.output_index or row.journal_length) - 1

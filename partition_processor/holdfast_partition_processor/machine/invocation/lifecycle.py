@@ -172,9 +172,8 @@ def _with_permits(context: ApplyContext, row: Invocation) -> Invocation:
 def admit(context: ApplyContext, update: InvocationUpdate) -> None:
     """Let a delayed or restarted invocation join its gathering, or else `enter`."""
     flow = update.row.flow
-    # One that was reset while it was paused is still a member. An item with a journal has run alone, and continues so.
-    if flow is None or flow.gather is None or update.row.membership or (flow.gather.batch and update.commands > 1):
-        enter(context, update)
+    if flow is None or flow.gather is None or (flow.gather.batch and update.commands > 1):
+        enter(context, update)  # An item with a journal has run alone, and continues so.
         return
     first = context.storage.get(t.JOURNAL, update.sub, _INDEX_0)
     assert first is not None, "an invocation that has not completed has its input"

@@ -42,6 +42,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ms: int
     index: int = 0  # In that millisecond, events of the same partition count from this log entry on.
     spent_ms: int = 0  # Events until then don't cancel it: it was cancelled, and then reset at that time.
+    # The time and log index of the latest reset of undone work. Waits skip earlier events, which may report it.
+    renewed: tuple[int, int] = (0, 0)
 
 
 class KeptEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -429,8 +429,8 @@ async def test_a_delayed_run_does_not_go_on_if_its_cancellation_may_have_expired
 # ------------------------------------------------------------ resets
 
 
-async def reset(engine: Engine, id: str, from_step: str = "") -> Any:
-    request = ResetInvocationRequest(id=id, from_step=from_step, force=True)
+async def reset(engine: Engine, id: str, from_step: str = "", force: bool = True) -> Any:
+    request = ResetInvocationRequest(id=id, from_step=from_step, force=force)
     return await engine._connection.administer("ResetInvocation", request, safe_to_repeat=False)
 
 
@@ -487,6 +487,46 @@ async def test_a_reset_waits_again_and_publishes_nothing_twice(ending: str) -> N
         await engine.advance(1)
         assert "order.paid" in str((await reset(engine, run.id)).kept)
         assert (await run.result(), len(calls)) == (7, 1)
+
+
+@pytest.mark.parametrize("kind", ["received", "awaited early", "keyed publish", "unread"])
+async def test_a_reset_does_not_ship_on_a_payment_that_a_saga_has_refunded(kind: str) -> None:
+    broken, shipped = [True], list[int]()
+
+    def check(reference: object) -> None:
+        if broken:
+            raise TerminalError("broken")
+
+    async def order(ctx: Context) -> None:
+        early = ctx.wait_for(tick["k"]) if kind == "awaited early" else None
+        async with saga(ctx) as steps:
+            reference = ctx.uuid()
+            steps.undo(repr, reference)
+            await ctx.run(repr, reference)
+            if kind == "keyed publish":
+                await ctx.publish(stop["k"], idempotency_key="once")
+            elif kind != "unread":
+                await (ctx.wait_for(tick["k"]) if early is None else early)
+            await ctx.sleep(5)
+            await ctx.run(check, reference)
+            await ctx.run(shipped.append, await ctx.wait_for(tick["k"]))
+
+    app, handler = served(order)
+    async with Engine([app]) as engine:
+        run = await engine.send(handler)
+        await engine.settle()
+        await engine.publish(tick["k"], 1)
+        await engine.advance(10)
+        broken.clear()
+        if kind != "unread":
+            with pytest.raises(IngressError, match="idempotency key" if kind == "keyed publish" else "would receive"):
+                await reset(engine, run.id, force=False)
+            return
+        await reset(engine, run.id)
+        await engine.advance(10)
+        await engine.publish(tick["k"], 2)
+        await run.result()
+        assert shipped == [2]
 
 
 async def test_a_kept_event_whose_receipt_came_too_late_is_confirmed() -> None:

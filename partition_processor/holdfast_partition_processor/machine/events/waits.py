@@ -110,6 +110,8 @@ def _since(
     since = (
         (t.clamp_time(message.since_ms), 0) if message.HasField("since_ms") else (origin.ms, origin.index * is_local)
     )
+    if not message.cancels and not message.HasField("since_ms"):
+        return max(since, (origin.renewed[0], origin.renewed[1] * is_local))
     if message.cancels and (spent_ms := max(row.cancelled_ms, origin.spent_ms)):  # No event cancels it twice.
         return max(since, (spent_ms, context.index) if is_local else (spent_ms + 1, 0))
     return since
@@ -155,8 +157,9 @@ def as_first_sent(context: ApplyContext, update: InvocationUpdate) -> Iterator[c
             yield _wait(context, update.row, message, began_ms)
 
 
-def origin_after_reset(context: ApplyContext, old: Invocation) -> Origin:
-    return replace(old.events_since, spent_ms=context.now_ms) if old.cancelled_ms else old.events_since
+def origin_after_reset(context: ApplyContext, old: Invocation, was_undone: bool) -> Origin:
+    origin = replace(old.events_since, renewed=(context.now_ms, context.index)) if was_undone else old.events_since
+    return replace(origin, spent_ms=context.now_ms) if old.cancelled_ms else origin
 
 
 def give_back(

@@ -370,6 +370,11 @@ def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: b
         yield f"{listed(lasting)} would run again with new references, and may not have been undone"
 
 
+def _confirms_cancel_on(run: RecordedRun, result: Entry) -> bool:
+    command = run.command_of.get(result.message.completion_id)
+    return command is not None and command.code == M.AWAIT_EVENT and command.message.cancels
+
+
 def _stale_message_doubts(run: RecordedRun, cut: int) -> Iterator[str]:
     """Yield the doubts about signals, events and promises that belong to work which was undone."""
     dropped = run.entries[cut - 1 : run.end - 1]
@@ -378,7 +383,7 @@ def _stale_message_doubts(run: RecordedRun, cut: int) -> Iterator[str]:
         for each in dropped
         if (each.code == M.SIGNAL and each.message.HasField("signal_name"))
         or (each.code == M.GET_PROMISE and run.has_succeeded(each))
-        or (each.code == M.AWAIT_EVENT and not each.message.cancels and run.has_succeeded(each))
+        or (each.code == M.AWAIT_EVENT_COMPLETION and not each.is_failure and not _confirms_cancel_on(run, each))
     ]
     if received:
         yield f"it would receive {listed(received)} again, which may report work that was undone, such as a payment"

@@ -129,7 +129,10 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
         key=key,
         done_through=plan.done_through,
     )
-    storage.put_invocation(old.sub, replace(_new_row(context, row, record, deployment), holds=old.row.holds))
+    origin = waits.origin_after_reset(context, row, was_undone=bool(plan.run.undos_dropped_at(plan.cut)))
+    storage.put_invocation(
+        old.sub, replace(replace(_new_row(context, row, record, deployment), holds=old.row.holds), origin=origin)
+    )
     new = load(context, row.id)
     assert new is not None, "its row was just stored"
     add_to_index(context, new.row)
@@ -227,7 +230,6 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         flow=None if row.flow is None else replace(row.flow, held=held, expires_ms=0),
         input_digest=row.input_digest,
         membership=None if row.status is Status.COMPLETED else row.membership,
-        origin=waits.origin_after_reset(context, row),
         resets=(*row.resets, record),
         replaced_run=row.replaced_run,
         updates=row.updates,
@@ -286,13 +288,15 @@ def _cancel_dropped_calls(context: ApplyContext, plan: ResetPlan) -> None:
 
 def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
     """Let the new run receive the events again that dropped waits had received and read."""
-    run = plan.run
+    run, was_undone = plan.run, bool(plan.run.undos_dropped_at(plan.cut))
     withdrawn = {each.message.wait for each in run.commands if each.code == M.WITHDRAW_EVENT_WAIT}
     for wait in run.commands[run.commands_before(plan.cut) :]:
         if wait.code == M.AWAIT_EVENT and wait.message.result_completion_id not in withdrawn:
             result = run.result_of(wait)
             if result is not None and result.message.HasField("value"):
-                waits.give_back(context, run.row, wait.message, result.message.value.content, result.frame.appended_ms)
+                # After undone work this needs force, and waits skip whatever is older than the reset.
+                received_ms = context.now_ms if was_undone else result.frame.appended_ms
+                waits.give_back(context, run.row, wait.message, result.message.value.content, received_ms)
 
 
 def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:

@@ -84,6 +84,9 @@ async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_th
 async def test_a_starting_worker_takes_no_work_while_it_is_still_connecting_to_a_node(cluster, monkeypatch):
     """That node could become the leader, and would not find the worker's steps."""
     node, go = node_of(cluster, 0), asyncio.Event()
+    # A worker waits only for the nodes that its seed reaches, and in a new cluster these may not be all yet.
+    async with worker(node, "earlier", labelled("earlier", "a")) as earlier:
+        await until(lambda: earlier._servicer._membership.reachable == set(cluster.names))
 
     async def connect_slowly(dialer, target, seconds_max, connect=Dialer.connect):
         if target == cluster.grpc[2]:

@@ -89,6 +89,7 @@ async def failed(engine: Engine, handler: Any, *args: Any, **options: Any) -> An
     with pytest.raises(TerminalError):
         await handle.result()
     world.is_broken = False
+    await engine.settle()  # Its failure handler, if any, has run.
     return handle
 
 
@@ -569,6 +570,27 @@ async def test_a_failure_handler_may_have_undone_kept_steps_and_hears_of_each_fa
         await reset(engine, handle.id, force=True)
         await engine.settle()
         assert world.events == ["charge", "reported", "reported"]
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_a_run_is_not_reset_while_its_failure_handler_may_still_undo_its_work(force: bool) -> None:
+    workflow = Workflow("w")
+
+    @workflow.handler
+    async def report(ctx: WorkflowSharedContext, error: TerminalError) -> None:
+        await ctx.sleep("1h")
+
+    @workflow.main(on_failure=report)
+    async def run(ctx: WorkflowContext) -> None:
+        await ctx.run(ship)
+
+    async with Engine([workflow]) as engine:
+        handle = await failed(engine, run["w"])
+        with pytest.raises(IngressError, match=r"its failure handler report .* has not ended"):
+            await reset(engine, handle.id, force=force)
+        await engine.advance("2h")
+        await reset(engine, handle.id, force=force)
+        await handle.result()
 
 
 async def test_a_mailed_awakeable_and_an_accepted_signal_reach_the_new_run(engine: Engine) -> None:

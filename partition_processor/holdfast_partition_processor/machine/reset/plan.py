@@ -86,6 +86,7 @@ def plan_reset(
 ) -> ResetPlan:
     """``from_step`` is as in `ResetInvocation`, and ``with_caller`` is true for `ResetCallee`. Raises ResetRefused."""
     _check_row(row)
+    _check_failure_handler_has_ended(storage, row)
     run = _read_run(storage, row)
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
     if (held := recorded_holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
@@ -138,6 +139,17 @@ def _read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
         return RecordedRun(storage, row)
     except DecodeError as error:
         raise ResetRefused(Outcome.INVALID, f"its journal can't be decoded: {error}") from None
+
+
+def _check_failure_handler_has_ended(storage: t.Storage, row: Invocation) -> None:
+    """Raise ResetRefused if the failure handler could still read the state of the new run, and undo its work."""
+    handler = None if row.flow is None or row.failure is None else row.flow.on_failure
+    if handler is None:
+        return
+    report = storage.get_invocation(t.sortable_id(failure_handler.callee_id(row, handler)))
+    if report is not None and report.status is not Status.COMPLETED:
+        what = f"its failure handler {handler.handler} ({encode_invocation_id(report.id)}) has not ended"
+        raise ResetRefused(Outcome.CONFLICT, f"{what}, and could undo the work of the new run; wait for it, or kill it")
 
 
 def _check_row(row: Invocation) -> None:

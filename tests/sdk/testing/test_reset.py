@@ -494,6 +494,26 @@ async def test_a_callee_and_its_caller_may_each_have_undone_the_work_of_the_othe
         assert world.events == ["charge", "reported", "ship"]
 
 
+async def test_a_sent_invocation_needs_force_once_its_sender_has_fetched_its_failure() -> None:
+    service = Service("s")
+
+    @service.handler
+    async def send(ctx: Context) -> None:
+        await ctx.run(ship)
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        sent = await ctx.send(send).invocation_id
+        await ctx.sleep("1h")
+        await ctx.attach(sent, type(None))
+
+    async with Engine([service]) as engine:
+        await failed(engine, order)
+        [[callee]] = await rows(engine, "SELECT id FROM sys_invocation WHERE target_handler_name = 'send'")
+        with pytest.raises(IngressError, match="has got its failure"):
+            await reset(engine, callee)
+
+
 async def test_a_saga_whose_charge_is_a_call_is_done_again_with_a_new_reference() -> None:
     service = Service("s")
 

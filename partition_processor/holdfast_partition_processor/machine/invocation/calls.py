@@ -30,6 +30,7 @@ from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -204,8 +205,18 @@ def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.Response
     if update.row.status is Status.COMPLETED:
         result = _result(context, update)
         context.respond(sink, result.value, result.failure)
+        _note_failed_caller(context, update, sink)
     else:
         update.save(context, update.row.status, sinks=(*update.row.sinks, sink))
+
+
+def _note_failed_caller(context: ApplyContext, update: InvocationUpdate, sink: c.ResponseSink) -> None:
+    """Record that the handler which sent a failed invocation has asked for its result, and so may undo work."""
+    row = update.row
+    is_caller = row.by is c.InvokedBy.SERVICE and sink.caller == row.by_id
+    if row.failure is not None and is_caller and context.format >= RESET_FORMAT:
+        update.row = replace(row, has_failed_its_caller=True)
+        context.storage.put_invocation(update.sub, update.row)
 
 
 def _result(context: ApplyContext, update: InvocationUpdate) -> InvocationCompleted:

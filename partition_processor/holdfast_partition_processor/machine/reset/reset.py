@@ -130,9 +130,8 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
         done_through=plan.done_through,
     )
     origin = waits.origin_after_reset(context, row, was_undone=bool(plan.run.undos_dropped_at(plan.cut)))
-    storage.put_invocation(
-        old.sub, replace(replace(_new_row(context, row, record, deployment), holds=old.row.holds), origin=origin)
-    )
+    new_row = replace(_new_row(context, row, record, deployment), holds=old.row.holds, origin=origin)
+    storage.put_invocation(old.sub, new_row)
     new = load(context, row.id)
     assert new is not None, "its row was just stored"
     add_to_index(context, new.row)

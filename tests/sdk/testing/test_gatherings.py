@@ -629,6 +629,7 @@ async def test_a_failed_call_that_is_reset_is_gathered_again() -> None:
         await engine.advance("6s")
         for handle in (ended, item):
             await handle.kill()
+            await engine.settle()  # A reset waits for the failure handler.
             await engine.reset(handle.id, from_step="1", force=True)
         later = await engine.send(index, "a", "later")
         assert await outcomes([ended, later, item]) == ["error 409", "later", 2]

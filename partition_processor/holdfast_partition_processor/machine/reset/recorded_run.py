@@ -18,7 +18,13 @@ from holdfast_proto.identifiers import encode_invocation_id
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
 _WITH_EFFECT = CALLS | {M.RUN, M.PUBLISH_EVENT}
-_MESSAGES = frozenset({M.SEND_SIGNAL, M.SIGNAL_WORKFLOW, M.COMPLETE_AWAKEABLE, M.COMPLETE_PROMISE})
+_UNDO_NOTHING = frozenset({
+    M.OUTPUT, M.SLEEP, M.SET_ATTRIBUTES, M.ATTACH_INVOCATION, M.GET_INVOCATION_OUTPUT, M.GET_PROMISE, M.PEEK_PROMISE,
+    M.GET_LAZY_STATE, M.GET_LAZY_STATE_KEYS, M.GET_EAGER_STATE, M.GET_EAGER_STATE_KEYS, M.READ_LIST,
+    M.ACQUIRE_PERMIT, M.RELEASE_PERMIT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT,
+    M.SET_STATE, M.CLEAR_STATE, M.CLEAR_ALL_STATE, M.APPEND_LIST, M.TRIM_LIST, M.ANSWER_UPDATE,
+})  # fmt: skip
+"""The commands that can't undo work elsewhere. `state` and `kept_updates` judge the last line. Any other one may."""
 NAME_CHARACTERS_MAX = 100
 TAIL_ENTRIES = 1_000
 
@@ -139,12 +145,13 @@ class RecordedRun:
         return self.entries[index - 2].number if index > 1 else 0
 
     def messages(self) -> list[Entry]:
-        """Return the commands that tell other invocations something, except those that cancel an awaited callee."""
+        """Return the commands besides `steps` that may act on others, except those that cancel an awaited callee."""
         awaited = {self.callee_of(each) for each in self.commands if each.code == M.CALL}
         return [
             each
             for each in self.commands
-            if each.code in _MESSAGES
+            if each.code not in _UNDO_NOTHING
+            and each.code not in _WITH_EFFECT
             and not (
                 each.code == M.SEND_SIGNAL
                 and each.message.idx == SIGNAL_CANCEL

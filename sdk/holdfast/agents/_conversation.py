@@ -124,7 +124,8 @@ class Conversation(VirtualObject):
         access: Any = {option: value for option, value in options.items() if option in ("private", "interceptors")}
 
         def shared(function: Callable[..., Any], **more: Any) -> Any:
-            return self.shared(name=function.__name__.removeprefix("_"), **access, **more)(function)
+            declare: Any = self.shared
+            return declare(name=function.__name__.removeprefix("_"), **access, **more)(function)
 
         async def say(ctx: ObjectContext, message: str) -> Any:
             """Send a message to the agent, and return its answer."""

@@ -238,7 +238,7 @@ PROCESSOR_MUTANTS = (
                 "if update is not None and update.row.status is not Status.COMPLETED"
                 " and _is_duplicate_request(update, command):",
             ),
-            ("retention.is_expired(update.row, context.now_ms):", "update.row.status is Status.COMPLETED:"),
+            ("retention.is_expired(update.row, context.now_ms) or", "update.row.status is Status.COMPLETED or"),
         ),
         STATE_MACHINE,
     ),

@@ -53,6 +53,11 @@ GOOD = {
     "attach": ["attach", INVOCATION_ID, "1"],
     "get-output": ["get-output", INVOCATION_ID, "1"],
     "complete": ["complete", AWAKEABLE, "v"],
+    "answer": ["answer", INVOCATION_ID, "v"],
+    "signal-workflow": ["signal-workflow", "orders", "o-1", "coupon", "v", "1"],
+    "publish-event": ["publish-event", "paid", "o-1", "v", "1"],
+    "await-event": ["await-event", "paid", "o-1", "1"],
+    "withdraw-wait": ["withdraw-wait", "paid", "o-1", "1"],
     "attributes": ["attributes", "customer=c-7"],
     "start": ["start", "1", "7"],
     "progress": ["progress", "1", "v"],
@@ -63,12 +68,13 @@ READS = {"read-list", "get", "keys", "eager", "eager-keys"}
 WRITES = {"set", "clear", "clear-all", "append", "trim"}
 PROMISES = {"promise", "peek", "resolve", "reject"}
 FORBIDDEN = {
-    HandlerType.SERVICE: READS | WRITES | PROMISES,
-    HandlerType.EXCLUSIVE: PROMISES,
-    HandlerType.SHARED: WRITES | PROMISES,
+    HandlerType.SERVICE: READS | WRITES | PROMISES | {"answer"},
+    HandlerType.EXCLUSIVE: PROMISES | {"answer"},
+    HandlerType.SHARED: WRITES | PROMISES | {"answer"},
     HandlerType.WORKFLOW_RUN: set[str](),
-    HandlerType.WORKFLOW_SHARED: WRITES,
+    HandlerType.WORKFLOW_SHARED: WRITES | {"answer"},
 }
+WITH_ATTEMPTS = [kind for kind in HandlerType if kind is not HandlerType.WORKFLOW_UPDATE]  # Its run answers an update.
 
 
 def test_every_frame_has_a_valid_example() -> None:
@@ -79,7 +85,7 @@ def test_every_journal_command_has_a_verb_for_transcripts() -> None:
     assert COMMAND_MESSAGES.keys() - {code for code, _ in FRAMES.values()} == {M.INPUT}
 
 
-@pytest.mark.parametrize("kind", HandlerType, ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", WITH_ATTEMPTS, ids=lambda kind: kind.name)
 @pytest.mark.parametrize("name", GOOD)
 def test_each_handler_type_may_send_only_its_own_frames(name: str, kind: HandlerType) -> None:
     frame = frame_of(GOOD[name], lambda text: text)

@@ -1972,6 +1972,8 @@ class IssuedAt(_message.Message):
     UNDO_FIELD_NUMBER: _builtins.int
     CANCELLED_AFTER_FIELD_NUMBER: _builtins.int
     DRAWN_AFTER_FIELD_NUMBER: _builtins.int
+    SHARES_WITH_FIELD_NUMBER: _builtins.int
+    IN_EXCEPT_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -1989,10 +1991,16 @@ class IssuedAt(_message.Message):
     cancelled_after: _builtins.int
     """Of each command after the handler has seen a cancellation: how many commands it had issued before the first one."""
     drawn_after: _builtins.int
-    """of a Run: as in Undo, if other commands lie between that draw and the step"""
+    """of a step, call or send that gets a ctx.uuid(): as in Undo"""
+    in_except: _builtins.bool
+    """of a command that the handler issues while it handles an exception"""
     @_builtins.property
     def undo(self) -> Global___Undo:
         """of a Run or a Call that a saga issues to undo its block"""
+
+    @_builtins.property
+    def shares_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of the same commands: for each ctx.uuid() that an earlier command got, the number of the first such command, from 1."""
 
     def __init__(
         self,
@@ -2007,10 +2015,12 @@ class IssuedAt(_message.Message):
         undo: Global___Undo | None = ...,
         cancelled_after: _builtins.int | None = ...,
         drawn_after: _builtins.int | None = ...,
+        shares_with: _abc.Iterable[_builtins.int] | None = ...,
+        in_except: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "draws", b"draws", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "draws", b"draws", "in_except", b"in_except", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cancelled_after: _TypeAlias = _typing.Literal["cancelled_after"]  # noqa: Y015
     _WhichOneofArgType__cancelled_after: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after"]  # noqa: Y015
@@ -2037,7 +2047,7 @@ class Undo(_message.Message):
     BEGAN_AFTER_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     DRAWN_AFTER_FIELD_NUMBER: _builtins.int
-    STEPS_NOT_UNDONE_FIELD_NUMBER: _builtins.int
+    REGISTERED_AFTER_FIELD_NUMBER: _builtins.int
     block_after: _builtins.int
     """the position at which the saga's block began"""
     began_after: _builtins.int
@@ -2048,10 +2058,8 @@ class Undo(_message.Message):
     """The position at which the first ctx.uuid() among its arguments was drawn. It is absent if there is none, and for a
     saga beside other tasks, whose references must not change.
     """
-    @_builtins.property
-    def steps_not_undone(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """in the last undo: the completion ids of steps whose ctx.uuid() no undo got"""
-
+    registered_after: _builtins.int
+    """the position at which the undo was registered"""
     def __init__(
         self,
         *,
@@ -2059,11 +2067,11 @@ class Undo(_message.Message):
         began_after: _builtins.int = ...,
         left: _builtins.int = ...,
         drawn_after: _builtins.int | None = ...,
-        steps_not_undone: _abc.Iterable[_builtins.int] | None = ...,
+        registered_after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "drawn_after", b"drawn_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left", "steps_not_undone", b"steps_not_undone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left", "registered_after", b"registered_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__drawn_after: _TypeAlias = _typing.Literal["drawn_after"]  # noqa: Y015
     _WhichOneofArgType__drawn_after: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after"]  # noqa: Y015

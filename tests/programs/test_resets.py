@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -35,6 +36,8 @@ from tests.programs.repartition.rig import DividingRig, rows_of
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 ORDERS, DISTURBED_ROUNDS, ROUNDS_MAX = 6, 25, 90
+MAY_BE_REPEATED = re.compile(r"unsafe: ((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own[^;]*$")
+"""A refusal whose only doubt is about steps that do no harm when they run again."""
 Program = list[list[Any]]
 
 
@@ -159,17 +162,24 @@ class Operator:
         raw_id, processors = decode_invocation_id(id), self._rig._node.processors
         return processors[partition_of_id(raw_id, len(processors))].invocation(raw_id)
 
-    async def reset(self, id: str, may_choose: bool) -> None:
+    async def reset(self, id: str, may_choose: bool, force: bool = False) -> None:
         rig, row = self._rig, self.row(id)
+        if row.failure is not None and MAY_BE_REPEATED.search(row.failure.message):  # A callee is never forced.
+            callee = re.findall(r"(inv_\w+) was not reset", row.failure.message)[-1]
+            if self.row(callee).failure is not None:
+                await self.reset(callee, may_choose=False, force=True)
         entry = self._rng.randint(1, row.journal_length) if may_choose and self._rng.random() < 0.5 else ""
-        if force := not entry and "got further" in self.refusals.pop(id, ""):
+        refusal = "" if entry else self.refusals.pop(id, "")
+        if "got further" in refusal:
             self.forced.add(id)
+        force = force or "got further" in refusal or bool(MAY_BE_REPEATED.search(refusal))
         request = admin_pb2.ResetInvocationRequest(id=id, from_step=str(entry), force=force)
         processor = rig._node.processors[partition_of_id(row.id, len(rig._node.processors))]
         try:
             done = await rig._in_node(lambda: resetting.reset(processor, rig._node._catalog, row, request))
         except AdminError as refused:
-            self.refusals[id] = refused.message
+            if not entry:
+                self.refusals[id] = refused.message
             self._outcomes["refused"] += 1
         else:
             self._outcomes.update([row.status.name, *["renewed"] * done.new_references])

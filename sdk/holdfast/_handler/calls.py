@@ -93,8 +93,6 @@ class Calls(msgspec.Struct, eq=False):
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs)
-        if self._invocation.references:
-            self._invocation.references.give_to_call(parameter)
         if handler.start is not None:
             headers = with_start(handler, headers)
         id_number, number = journal.completion_id(), journal.completion_id()
@@ -141,7 +139,9 @@ class Calls(msgspec.Struct, eq=False):
                 message.held.append(block.limit)
                 message.acquisitions.append(block.number)
                 block.calls.append((id_number, number))
-        journal.command(_CALL, message, depth=3, value=value)
+        references = self._invocation.references
+        draws = references.give_to_call(message.parameter, journal.position) if references else b""
+        journal.command(_CALL, message, depth=3, draws=draws, value=value)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         future = self._runner.future(wire.value_decoder(output, f"the result of {path}"))
         future.invocation_id_future = invocation_id
@@ -213,8 +213,6 @@ class Calls(msgspec.Struct, eq=False):
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs)
-        if self._invocation.references:
-            self._invocation.references.give_to_call(parameter)
         if handler.start is not None:
             if delay is not None:
                 raise UsageError(f"an update that starts its run takes no delay, in {caller()}")
@@ -249,7 +247,9 @@ class Calls(msgspec.Struct, eq=False):
     def _issue_send(self, message: pb.OneWayCallCommandMessage, value: Any) -> Sent:
         if task := current_task_path():
             message.task = task
-        self._journal.command(MessageType.ONE_WAY_CALL, message, depth=2, value=value)
+        references = self._invocation.references
+        draws = references.give_to_call(message.parameter, self._journal.position) if references else b""
+        self._journal.command(MessageType.ONE_WAY_CALL, message, depth=2, draws=draws, value=value)
         invocation_id = self._runner.future(wire.decode_invocation_id)
         self._journal.wait(message.invocation_id_notification_idx, invocation_id)
         return SentCall(invocation_id)

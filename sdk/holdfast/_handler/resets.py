@@ -23,39 +23,31 @@ class Reference(msgspec.Struct, gc=False):
 
     position: int
     """The number of commands that preceded it."""
-    step: int = 0
-    """The completion id of the first step that got it; 0 if none has."""
-    is_sent: bool = False
-    """Whether a call has carried it."""
-    is_undone: bool = False
+    first_user: int = 0
+    """The number of the first command that got it, counted from 1; 0 if none has."""
 
 
 class References(dict[bytes, Reference]):
     """The references of one attempt, by their digits."""
 
-    def give_to_step(self, passed: list[bytes], step: int, position: int) -> bytes:
-        """Note the references that a step gets. Return the mark for its command, if one was drawn before another."""
-        for each in passed:
-            self[each].step = self[each].step or step
-        drawn = min(self[each].position for each in passed)
-        return IssuedAt(drawn_after=drawn).SerializeToString() if drawn < position else b""
+    def give_to_step(self, passed: list[bytes], position: int) -> bytes:
+        """Note the references that the command after ``position`` gets, and return the mark for it."""
+        given = [self[each] for each in passed]
+        shared = sorted({each.first_user for each in given if each.first_user})
+        for each in given:
+            each.first_user = each.first_user or position + 1
+        return IssuedAt(drawn_after=min(each.position for each in given), shares_with=shared).SerializeToString()
 
-    def give_to_call(self, parameter: bytes) -> None:
-        """Note the references in a call's argument."""
-        for each in references_in(parameter, self):
-            self[each].is_sent = True
+    def give_to_call(self, parameter: bytes, position: int) -> bytes:
+        """Like `give_to_step`, for the references in a call's argument."""
+        passed = references_in(parameter, self)
+        return self.give_to_step(passed, position) if passed else b""
 
-    def undo(self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int | None:
-        """Note the references that an undo gets. Return the position of the first that a step or a call has got."""
+    def undo(self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], began: int) -> int | None:
+        """Return the position of the first reference of an undo that a command up to ``began`` has got."""
         passed: list[bytes] = []
         arguments_field(action, args, kwargs, self, passed)
-        for each in passed:
-            self[each].is_undone = True
-        return min((self[each].position for each in passed if self[each].step or self[each].is_sent), default=None)
-
-    def steps_not_undone(self, since: int) -> list[int]:
-        """Return the steps that got a reference which was drawn from this position on, and which no undo got."""
-        return [each.step for each in self.values() if each.step and each.position >= since and not each.is_undone]
+        return min((self[each].position for each in passed if 0 < self[each].first_user <= began), default=None)
 
 
 class Resets:

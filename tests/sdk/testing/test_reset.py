@@ -320,7 +320,7 @@ async def test_an_undone_step_whose_reference_stays_needs_force(engine: Engine) 
 
 @pytest.mark.parametrize(
     ("other", "problem"),
-    [("step", "may not have been undone"), ("call", "may not have been undone"), ("keyed call", "first purge inv_")],
+    [("step", "no undo of its own"), ("call", "no undo of its own"), ("keyed call", "first purge inv_")],
 )
 async def test_work_in_a_saga_that_would_be_doubled_or_skipped_needs_force(other: str, problem: str) -> None:
     service = Service("s")
@@ -483,7 +483,7 @@ async def test_a_callee_and_its_caller_may_each_have_undone_the_work_of_the_othe
     async with Engine([service]) as engine:
         handle = await failed(engine, order)
         await reset(engine, handle.id)
-        with pytest.raises(TerminalError, match="may have undone the work of its caller"):
+        with pytest.raises(TerminalError, match="may have undone work that was done elsewhere"):
             await handle.result()
         [[callee]] = await rows(engine, "SELECT id FROM sys_invocation WHERE target_handler_name = 'send'")
         with pytest.raises(IngressError, match="has got its failure"):
@@ -609,7 +609,7 @@ async def test_a_run_is_not_reset_while_its_failure_handler_may_still_undo_its_w
         with pytest.raises(IngressError, match=r"its failure handler report .* has not ended"):
             await reset(engine, handle.id, force=force)
         await engine.advance("2h")
-        await reset(engine, handle.id, force=force)
+        await reset(engine, handle.id, force=True)
         await handle.result()
 
 
@@ -643,7 +643,7 @@ async def test_a_question_that_is_asked_again_does_not_get_the_old_answer() -> N
             await engine.settle()
             await engine.resolve_awakeable(first := world.events[-1], False)
             await engine.settle()
-            await reset(engine, handle.id, "note")
+            await reset(engine, handle.id, "note", force=True)
             await engine.settle()
             assert world.events[-1] != first
             await engine.resolve_awakeable(world.events[-1], True)

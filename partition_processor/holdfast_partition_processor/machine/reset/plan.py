@@ -1,7 +1,7 @@
 """Decides where a reset cuts the journal, and whether that is safe. It changes nothing.
 
-A reset that is certain to be wrong is refused: one that keeps work which a saga has undone. One that may be wrong has
-*doubts*, which only an operator can resolve, with ``force``.
+A reset that is certain to be wrong is refused: one that keeps work which a saga has undone. One that is not known to be
+safe has *doubts*, which only an operator can resolve, with ``force``. `aftermath` tells what may have been undone.
 
 Work that is run again keeps its references, so that a provider recognizes what it has done already. If that work was
 undone, the provider must not recognize it, and the reset *renews* the references.
@@ -12,8 +12,7 @@ The leader plans in order to answer, and `apply` plans again. So a change to a d
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from operator import attrgetter
+from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
@@ -22,6 +21,7 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.limits import holds, recorded_holds
 from holdfast_partition_processor.machine.reset import batched_work, kept_updates
+from holdfast_partition_processor.machine.reset.aftermath import Aftermath
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed, undoes_before
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
@@ -57,6 +57,8 @@ class ResetPlan:
     renews: bool
     state: StatePlan
     doubts: tuple[str, ...]
+    advice: str = ""
+    """What to do about the doubts, other than to pass force."""
 
     @property
     def kept_steps(self) -> list[Entry]:
@@ -77,7 +79,8 @@ class ResetPlan:
         """Raise ResetRefused if there are doubts that the operator has not overruled."""
         if self.doubts and not force:
             reasons = "; and ".join(self.doubts)
-            problem = f"a reset from entry {self.cut} may be unsafe: {reasons}. Check that, and then pass force"
+            advice = f"{self.advice}. Otherwise check" if self.advice else "Check"
+            problem = f"a reset from entry {self.cut} may be unsafe: {reasons}. {advice} that, and then pass force"
             raise ResetRefused(Outcome.CONFLICT, problem)
 
 
@@ -88,6 +91,32 @@ def plan_reset(
     _check_row(row)
     _check_failure_handler_has_ended(storage, row)
     run = _read_run(storage, row)
+    plan, aftermath = _plan(storage, run, from_step, now_ms, with_caller)
+    if plan.doubts and not with_caller and (aftermath.cleanup or aftermath.failure_handler is not None):
+        return replace(plan, advice=_advice_on_undone_work(storage, run, now_ms))
+    return plan
+
+
+def _advice_on_undone_work(storage: t.Storage, run: RecordedRun, now_ms: int) -> str:
+    """Name the reset that does the work again and needs no force, if there is one."""
+    for from_step in (*(each.name for each in run.steps[:1] if each.name), "1"):
+        try:
+            plan, aftermath = _plan(storage, run, from_step, now_ms, with_caller=False)
+        except ResetRefused:
+            continue  # The name is ambiguous, or the step's reference was drawn earlier.
+        if plan.renews and not plan.doubts and aftermath.repeated:
+            undone = f"{listed(aftermath.repeated)} and nothing else"
+            return f"If that has undone {undone}, reset with --from {from_step}, which gives it new references"
+    return (
+        "If that has undone a step with a ctx.uuid(), choose the step with --from and pass force; if it has undone "
+        "anything else, start a new run"
+    )
+
+
+def _plan(
+    storage: t.Storage, run: RecordedRun, from_step: str, now_ms: int, with_caller: bool
+) -> tuple[ResetPlan, Aftermath]:
+    row = run.row
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
     if (held := recorded_holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
         what = f"entry {held[0]} took a permit of the limit {held[1]}, which a new run does not have"
@@ -95,42 +124,30 @@ def plan_reset(
     _check_keeps_nothing_undone(run, cut)
     _check_values_are_stored(storage, row, cut)
     reopened = frozenset(_reopened(run, cut, chosen))
-    undos = run.undos_dropped_at(cut)
-    trigger, cleanup = _cleanup(run, cut)
-    reporter = None if row.flow is None or row.failure is None else row.flow.on_failure
     repeated = _repeated(run, cut, reopened)
-    done_before = [each for each in run.steps if each.index < trigger and run.has_succeeded(each)]
-    if undos:  # A saga's work counts as undone in any case.
-        start = min(run.index_after(each.issued_at.undo.block_after) for each in undos)
-        done_before = [each for each in done_before if each.index < start]
-    repeats_done = [each for each in done_before if each.index >= cut]
-    renews = bool(undos) or (bool(repeats_done) and (bool(cleanup) or reporter is not None))
+    aftermath = Aftermath(run, cut, is_chosen=bool(from_step))
+    renews = aftermath.renews
     if renews:
-        _check_references_are_renewed(run, cut, repeats_done)
+        _check_references_are_renewed(run, cut, aftermath)
     state = plan_state(storage, run, cut, now_ms)
-    doubts = [*_undo_doubts(run, undos), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
+    doubts = [*_aftermath_doubts(run, aftermath), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += kept_updates.doubts(run, cut, renews)
-    doubts += _repetition_doubts(run, cut, undos, renews)
+    doubts += _call_doubts(run, cut, aftermath)
     if renews:
-        doubts += _forgotten_work_doubts(row, run.commands_before(trigger))
+        doubts += _forgotten_work_doubts(row, run.commands_before(aftermath.start))
         doubts += _stale_message_doubts(run, cut)
-    if renews and repeats_done:
-        doubts.append(f"{listed(repeats_done)} would run again with new references, and no saga has undone that")
-    elif repeats_done and not from_step:
-        doubts.append(f"{listed(repeats_done)} would run again, because it ran under a permit that must be taken again")
-    at_risk = listed(done_before) or ("the work of its caller" if with_caller else "")
-    if at_risk and cleanup:
-        doubts.append(f"it went on to run {listed(cleanup)}, which may have undone {at_risk}")
-    if at_risk and reporter is not None:
-        report = encode_invocation_id(failure_handler.callee_id(row, reporter))
-        doubts.append(f"its failure handler {reporter.handler} ({report}) may have undone {at_risk}")
+    elif not from_step and (done := [each for each in aftermath.repeated if run.has_succeeded(each)]):
+        doubts.append(
+            f"{listed(done)} would run again with the same references, because its permit must be taken again (if a "
+            f"repetition does no harm, reset with --from {cut})"
+        )
     if row.has_failed_its_caller and not with_caller:
         caller = encode_invocation_id(row.by_id)
         doubts.append(f"its caller {caller} has got its failure, and may have undone work; a reset of that resets both")
     doubts += batched_work.doubts(row)
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
-    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts))
+    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts)), aftermath
 
 
 def _read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
@@ -291,9 +308,11 @@ def _check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
         raise ResetRefused(Outcome.CONFLICT, f"a saga was undone by {listed(undos)}, but {what}; {advice}")
 
 
-def _check_references_are_renewed(run: RecordedRun, cut: int, steps: list[Entry]) -> None:
+def _check_references_are_renewed(run: RecordedRun, cut: int, aftermath: Aftermath) -> None:
     """Raise ResetRefused if a step that may have been undone would keep its reference, which was drawn earlier."""
-    for step in steps:
+    # The undos of a saga tell which references of its block must be renewed.
+    end = min((run.index_after(each.issued_at.undo.block_after) for each in aftermath.undos), default=run.end)
+    for step in (each for each in aftermath.repeated if each.index < end):
         if step.issued_at.HasField("drawn_after") and (start := run.index_after(step.issued_at.drawn_after)) < cut:
             problem = f"{step} may have been undone, but would keep its ctx.uuid(), which was drawn earlier"
             raise ResetRefused(Outcome.CONFLICT, f"{problem}; reset it from entry {start} or earlier")
@@ -323,33 +342,21 @@ def _check_values_are_stored(storage: t.Storage, row: Invocation, cut: int) -> N
     raise ResetRefused(Outcome.CONFLICT, f"entry {index} read {what}; reset it from that entry or an earlier one")
 
 
-def _cleanup(run: RecordedRun, cut: int) -> tuple[int, list[Entry]]:
-    """Return the index of the first dropped failure, and the steps after it, other than a saga's undos.
-
-    The handler may have run those to undo its work. One that fails without a failed step has decided that from some
-    result, so everything after the first step that is run again counts."""
-    dropped = run.entries[cut - 1 : run.end - 1]
-    triggers = [each.index for each in dropped if each.is_failure and not each.is_cancellation]
-    if run.cancellation is not None and cut <= run.reaction:
-        triggers.append(run.reaction)
-    trigger = min(triggers, default=None)
-    if trigger is None and run.undos_dropped_at(cut):
-        trigger = run.undos_dropped_at(cut)[0].index
-    if trigger is None and run.row.output_index and run.row.failure is not None:
-        trigger = next((each.index + 1 for each in run.steps if each.index >= cut), None)
-    if trigger is None:
-        return run.end, []
-    acts = sorted((*run.steps, *run.messages()), key=attrgetter("index"))
-    return trigger, [each for each in acts if each.index >= trigger and not each.issued_at.HasField("undo")]
-
-
 def _unfinished(run: RecordedRun, undos: list[Entry]) -> list[Entry]:
     """Return the undos that have not succeeded, or after which their saga has not gone on."""
     last = {each.issued_at.undo.began_after: each for each in undos}.values()
     return [each for each in undos if not run.has_succeeded(each) or (each.issued_at.undo.left and each in last)]
 
 
-def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
+def _aftermath_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
+    undos, handler = aftermath.undos, aftermath.failure_handler
+    earlier = [each for each in run.steps if each.index < aftermath.start and run.has_succeeded(each)]
+    at_risk = listed(earlier) or "work that was done elsewhere, such as a payment"
+    if unexplained := aftermath.unexplained:
+        yield f"it went on to run {listed(unexplained)}, which may have undone {at_risk}"
+    if handler is not None and not aftermath.is_undone_by_failure_handler:
+        report = encode_invocation_id(failure_handler.callee_id(run.row, handler))
+        yield f"its failure handler {handler.handler} ({report}) may have undone {at_risk}"
     if unfinished := _unfinished(run, undos):
         yield f"the undoing of a saga has not finished at {listed(unfinished)}, so its work may be done twice"
     if unknown := [each for each in undos if not each.issued_at.undo.HasField("drawn_after")]:
@@ -357,29 +364,24 @@ def _undo_doubts(run: RecordedRun, undos: list[Entry]) -> Iterator[str]:
             f"{listed(unknown)} shares no ctx.uuid() with a step or call, so a provider may take the repeated work for "
             "a duplicate of what was undone (ctx.id, ctx.key and the input stay the same)"
         )
+    if standing := aftermath.not_undone:
+        yield f"{listed(standing)} has no undo of its own that shares a ctx.uuid() with it, so it may be done twice"
 
 
-def _repetition_doubts(run: RecordedRun, cut: int, undos: list[Entry], renews: bool) -> Iterator[str]:
+def _call_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[str]:
+    undos = set(aftermath.undos)
     calls = [each for each in run.steps if each.index >= cut and each.code in CALLS and each not in undos]
     calls = [each for each in calls if not run.was_refused(each)]
-    undone = range(min((run.index_after(each.issued_at.undo.block_after) for each in undos), default=run.end), run.end)
-    if anew := [each for each in calls if not run.finds_callee_again(each) and each.index not in undone]:
-        yield f"{listed(anew)} would be called anew, with new references, so what it has done may be done twice"
-    if renews and (found := [each for each in calls if run.finds_callee_again(each)]):
+    if not aftermath.renews:
+        if anew := [each for each in calls if not run.finds_callee_again(each)]:
+            yield f"{listed(anew)} would be called anew, with new references, so what it has done may be done twice"
+    elif found := [each for each in calls if run.finds_callee_again(each)]:
         callees = ", ".join(map(run.callee_of, found[:_NAMES_SHOWN_MAX]))
         yield (
-            f"{listed(found)} has a key, so it would find its earlier callee and not do its work again; if that work "
-            f"was undone, first purge {callees}"
+            f"{listed(found)} has a key, and unless that key is a ctx.uuid() drawn after the kept entries, it would "
+            f"find its earlier callee and not do its work again; in that case, if the work was undone, first purge "
+            f"{callees}"
         )
-    done = [each for each in run.steps if each.index in undone and each not in undos and run.has_succeeded(each)]
-    unmatched = {number for each in undos for number in each.issued_at.undo.steps_not_undone}
-    lasting = [
-        each
-        for each in done
-        if (each.message.result_completion_id in unmatched if each.code == M.RUN else len(done) > len(undos))
-    ]
-    if lasting:
-        yield f"{listed(lasting)} would run again with new references, and may not have been undone"
 
 
 def _confirms_cancel_on(run: RecordedRun, result: Entry) -> bool:

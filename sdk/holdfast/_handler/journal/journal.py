@@ -73,6 +73,7 @@ _DEFERRABLE = frozenset(
     )
 )
 """Commands that affect only this invocation, so that they may be held for a step's result."""
+_IN_EXCEPT = IssuedAt(in_except=True).SerializeToString()
 _RUN_COMPLETION = MessageType.RUN_COMPLETION
 _parse_notification = pb.Notification.FromString
 
@@ -301,8 +302,8 @@ class Journal:
         """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
 
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
-        skipping ``depth`` callers, which must be SDK frames. ``mark`` and ``draws`` are a step's, see
-        `step_identity`. ``value`` is what the command's payload was encoded from, see `same`.
+        skipping ``depth`` callers, which must be SDK frames. For ``mark`` and ``draws``, see `step_identity` and
+        `resets`. ``value`` is what the command's payload was encoded from, see `same`.
         """
         if self.owner != get_ident():
             raise self._refusal()
@@ -321,6 +322,8 @@ class Journal:
             place += draws
         if self.annotation:
             place += self.annotation
+        if sys.exception() is not None:
+            place += _IN_EXCEPT
         position = self._position
         if not position:
             place += RULES_FIELD

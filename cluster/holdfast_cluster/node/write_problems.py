@@ -1,4 +1,4 @@
-"""Finds the reasons why a node's disk or public logs take no writes, for ``/ready``."""
+"""Finds the reasons why a node's disk or public logs take no writes or can't spare another node, for ``/ready``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,16 @@ class WriteProblems:
     def find(self, log: LogNode | None, processors: Iterable[PartitionProcessor] = ()) -> list[str]:
         found = [] if log is None or log.full is None else [f"the disk of the log is full: {log.full}"]
         found += [problem for processor in processors if (problem := processor.tables_full) is not None]
-        return [*found, *self._stalled_logs()]
+        return [*found, *self._log_problems()]
 
-    def _stalled_logs(self) -> Iterator[str]:
+    def _log_problems(self) -> Iterator[str]:
         now, before, self._waiting = time.monotonic(), self._waiting, {}
         for log in self._logs:
             group = log.group
             if not log.serves and log.leader is None:
                 yield f"log {log.number} has no leader"
+            elif not group.recovered:
+                yield f"log {log.number} can't rely on this node's vote yet"
             elif group.is_leader and group.last_index > group.commit_index:
                 index, since = before.get(log.number, (None, now))
                 since = since if index == group.commit_index else now

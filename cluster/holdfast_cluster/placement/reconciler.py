@@ -161,7 +161,8 @@ class Reconciler:
             elif partition in view.placements:
                 self._take_step(replica, view.placements[partition])
             elif (members := replica.settled_members) is not None:
-                unknown[partition] = DesiredPlacement(tuple(sorted(members.voters.incoming)), self._node)
+                voters = members.voters.incoming | members.returning
+                unknown[partition] = DesiredPlacement(tuple(sorted(voters)), self._node)
         if unknown:
             await self._metadata.set_placements(unknown, seen=view.version)
 

@@ -60,6 +60,13 @@ class Readmission:
         return bool(waits or trust.unsaved or trust.distrusted or returning)
 
     @property
+    def recovered(self) -> bool:
+        """Whether this node's vote counts. During its promotion, the old voters still need a majority without it."""
+        members = self._raft.configuration
+        is_being_promoted = self._returning and members.joint
+        return self._trust.allowed and self._raft.node not in members.returning and not is_being_promoted
+
+    @property
     def _is_learner(self) -> bool:
         """Whether this node is a learner. It then repeats its standing, which each new leader needs to promote it."""
         return self._raft.node in self._raft.configuration.learners

@@ -86,6 +86,12 @@ async def test_a_public_log_without_a_leader_fails_readiness(node: Node, monkeyp
     assert await probes(node) == ([503, 200, 200], "log 0 has no leader")
 
 
+async def test_a_public_log_that_is_being_rebuilt_fails_readiness(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    rebuilt = node.public_logs.get(0).group
+    monkeypatch.setattr(type(rebuilt), "recovered", property(lambda replica: replica is not rebuilt))
+    assert await probes(node) == ([503, 200, 200], "log 0 can't rely on this node's vote yet")
+
+
 async def test_an_unknown_purpose_is_refused(node: Node) -> None:
     async with connect(node.admin.port) as probe:
         assert (await probe.ask("GET", "/ready?for=routng")).status == 400

@@ -10,6 +10,7 @@ import pytest
 from holdfast_cluster.coordination.changes import SetState
 from holdfast_cluster.coordination.metadata import NodeState
 from tests.cluster.placement.world import OPTIONS, PlacementWorld
+from tests.log.cluster import other_than
 
 Found = Callable[..., PlacementWorld]
 
@@ -87,6 +88,25 @@ def test_a_node_that_is_lost_for_good_is_replaced_after_the_delay(found: Found) 
     world.settle()
     assert sorted(hosted(world).values()) == [4, 4, 5, 5]
     world.check()
+
+
+def test_the_first_placement_keeps_a_node_whose_disk_is_being_rebuilt(found: Found) -> None:
+    """Without it, the node would be removed just after it has reported that another one may be stopped."""
+    world = found(partitions=1)
+    world.metadata.elect("")
+    world.propose(b"before")
+    world.cluster.run(2)
+    leader = world.cluster.nodes[world.cluster.elect()].group()
+    lost = other_than(world.cluster, leader.raft.node)
+    world.crash(lost)
+    world.cluster.wipe(lost)
+    world.start(lost)
+    world.cluster.until(lambda: lost in leader.members.returning)
+    world.crash(lost)
+    assert not world.view.placements
+    world.metadata.elect(leader.raft.node)
+    world.cluster.until(lambda: bool(world.view.placements))
+    assert world.view.placements[0].voters == ("a", "b", "c")
 
 
 def test_a_cluster_grows_from_one_node(found: Found) -> None:

@@ -31,6 +31,34 @@ def test_an_empty_disk_is_rebuilt_and_its_node_becomes_a_voter_again() -> None:
     cluster.propose(b"elected with the vote of the one that lost its disk")
 
 
+def test_another_node_may_fail_as_soon_as_the_rebuilt_one_has_recovered() -> None:
+    cluster = settled()
+    leader = cluster.elect()
+    lost = other_than(cluster, leader)
+    cluster.crash(lost)
+    cluster.wipe(lost)
+    replica = cluster.start(lost).group()
+    cluster.until(lambda: replica.trust.flagged)
+    cluster.until(lambda: replica.recovered)
+    cluster.crash(leader)
+    cluster.propose(b"committed by the two that remain")
+
+
+def test_a_node_keeps_returning_while_other_members_change() -> None:
+    """It would otherwise restart as an ordinary learner, which reports that it has recovered."""
+    cluster = settled()
+    leader = cluster.nodes[cluster.elect()].group()
+    lost = other_than(cluster, leader.raft.node)
+    cluster.crash(lost)
+    cluster.wipe(lost)
+    cluster.start(lost)
+    cluster.until(lambda: lost in leader.members.returning)
+    cluster.crash(lost)
+    cluster.until(lambda: leader.settled_members is not None)
+    leader.change_members(leader.members.voters.incoming, {lost, "d"})
+    assert leader.members.returning == {lost}
+
+
 def test_an_empty_disk_is_rebuilt_although_an_initial_member_was_removed() -> None:
     """The empty disk knows only the initial members, and must not wait for one that left long ago."""
     cluster = Cluster("abcd", start=False)

@@ -138,6 +138,7 @@ async def restored_log(site, time):
 async def test_records_that_are_uploaded_again_keep_their_times_or_the_restore_says_so(site, lost):
     async with site.node() as node:
         times = await write_three_chunks(node)
+        await flush(node)  # The record then covers the last time too.
         around = times[lost - 1], times[lost]
         before = [await restored_log(site, time) for time in around]
         chunk = site.objects("log", "log-0")[lost]

@@ -39,7 +39,7 @@ def test_resume_suggests_the_latest_deployment_and_shows_what_happened(node, pay
     assert {wait_for_status(node, each, "completed")["invocation"]["deployment_id"] for each in ids} == {fixed}
 
 
-def test_a_restart_from_the_start_or_from_a_step_offers_the_deployment(node, payments, page):
+def test_a_restart_and_a_reset_from_a_step_offer_the_deployment(node, payments, page):
     payments.register(fixed=False)
     customer = hostile("customer")
     failed = send(node, f"{payments.name}/close", customer)
@@ -55,9 +55,11 @@ def test_a_restart_from_the_start_or_from_a_step_offers_the_deployment(node, pay
 
     lane = page.locator(".lane", has_text="print_receipt")
     lane.locator("summary").click()
-    press(open_dialog(lane, "Restart from here…"), "Restart")
-    page.wait_for_url(lambda url: failed not in url)
-    assert wait_for_status(node, page.url.rpartition("/")[2], "completed")["output"] == "printed"
+    dialog = open_dialog(lane, "Reset from here…")
+    wait_for_text(dialog, "book")
+    press(dialog, "Reset")
+    wait_for_text(page, "printed")
+    assert wait_for_status(node, failed, "completed")["output"] == "printed"
 
 
 def test_an_invocation_is_paused_cancelled_and_purged(node, page):

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
 
-pytest_plugins = ["tests.skips"]
+pytest_plugins = ["tests.seeds", "tests.skips"]
 
 SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""

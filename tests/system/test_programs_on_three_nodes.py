@@ -7,7 +7,6 @@ A failure prints the seed: ``HOLDFAST_SEED=123 pytest tests/system/test_programs
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,9 +32,9 @@ SECONDS_MAX = 80.0
 
 @short_and_long("kills", 2, 4)
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
-async def test_programs_match_the_model_while_processes_are_killed(tmp_path: Path, replay: bool, kills: int) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
-    print(f"HOLDFAST_SEED={seed}")
+async def test_programs_match_the_model_while_processes_are_killed(
+    tmp_path: Path, replay: bool, kills: int, seed: int
+) -> None:
     rng = Random(seed)
     generator, world = ProgramGenerator(rng, KEYS), World()
     programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(kills * PROGRAMS_PER_KILL)]

@@ -24,9 +24,9 @@ APP_KILLED_EVERY = 4
 @pytest.mark.slow(15)
 @pytest.mark.timeout(900)
 @short_and_long("kills", 7, KILLS)
-def test_nothing_is_lost_or_duplicated_when_processes_are_killed(running: Site, tmp_path: Path, kills: int) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
-    print(f"HOLDFAST_SEED={seed} repeats the same choices")
+def test_nothing_is_lost_or_duplicated_when_processes_are_killed(
+    running: Site, tmp_path: Path, kills: int, seed: int
+) -> None:
     ledger = Ledger(tmp_path / "effects.jsonl")
     running.start_endpoint("tests.app", EFFECTS=str(ledger.path))
     with Clients(running.client(seconds=700), seed, CLIENTS) as clients:

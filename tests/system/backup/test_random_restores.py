@@ -62,9 +62,7 @@ def inject_faults(cluster, share, accepted, rng):
 @pytest.mark.slow(40)
 @pytest.mark.timeout(1_800)
 @short_and_long("restores", 1, 30)
-def test_restores_to_random_times_lose_and_double_nothing(restores, tmp_path):
-    seed = int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
-    print(f"HOLDFAST_SEED={seed}")
+def test_restores_to_random_times_lose_and_double_nothing(restores, seed, tmp_path):
     rng, share = random.Random(seed), Share(tmp_path)
     with serving("tests.system.backup.bank", tmp_path, settings=[f"backup.url={share.url}", *SETTINGS]) as (cluster, _):
         address = ("--address", cluster.grpc[0])

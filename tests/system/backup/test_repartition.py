@@ -1,6 +1,5 @@
 """Repartitioning on real processes, as docs/repartitioning.md describes it."""
 
-import os
 import random
 import sys
 import time
@@ -43,10 +42,8 @@ def repartition(cluster, partitions, url=None):
         pytest.param("backup", [12, 24], 400, marks=LONG),
     ],
 )
-def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts, transfers_each, tmp_path):
+def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts, transfers_each, seed, tmp_path):
     """The clients continue throughout, and repeat their open requests with the same idempotency keys."""
-    seed = int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
-    print(f"HOLDFAST_SEED={seed}")
     settings = [SMALL_SEGMENTS, *([f"backup.url=file://{tmp_path}/backups"] if source == "backup" else [])]
     with serving(APP, tmp_path, settings=settings) as (cluster, _):
         address, may_be_lost = ("--address", cluster.grpc[0]), set()

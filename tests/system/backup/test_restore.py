@@ -1,6 +1,5 @@
 """Backup and restore on real processes, as docs/backup.md describes them, with a folder and with an S3 server."""
 
-import os
 import random
 import shutil
 import sys
@@ -38,10 +37,9 @@ def skewed(ms):
     ("store", "is_long"),
     [("s3", False), *(pytest.param(store, True, marks=pytest.mark.long) for store in ("s3", "folder"))],
 )
-def test_money_is_conserved_when_all_disks_are_lost(store, is_long, request, tmp_path):
+def test_money_is_conserved_when_all_disks_are_lost(store, is_long, seed, request, tmp_path):
     """The long form also backs up the restored cluster, and restores the old one a second time."""
-    url, seed = request.getfixturevalue(store), int(os.environ.get("HOLDFAST_SEED", random.randrange(10**6)))
-    print(f"HOLDFAST_SEED={seed}")
+    url = request.getfixturevalue(store)
     rng, settings = random.Random(seed), [f"backup.url={url}", *SETTINGS]
     with serving("tests.system.backup.bank", tmp_path, list(map(skewed, SKEWS_MS)), settings=settings) as (cluster, _):
         address = ("--address", cluster.grpc[0])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import random
 from pathlib import Path
 
 import pytest
@@ -17,9 +15,8 @@ SECONDS_MAX = 500.0
 @pytest.mark.slow(30)
 @pytest.mark.timeout(600)
 @short_and_long("faults_max", 4, None)
-def test_the_guarantees_hold_under_random_faults(tmp_path: Path, faults_max: int | None) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
-    print(f"HOLDFAST_SEED={seed} repeats the same choices; history, logs and data are in {tmp_path}")
+def test_the_guarantees_hold_under_random_faults(tmp_path: Path, faults_max: int | None, seed: int) -> None:
+    print(f"history, logs and data are in {tmp_path}")
     violations = storm(
         tmp_path, seed, distinct_faults(faults_max), fault_seconds_max=1.0, seconds_max=SECONDS_MAX, report=print
     )

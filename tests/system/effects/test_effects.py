@@ -1,8 +1,5 @@
 """What steps did in the outside world is right, under a backlog and faults, on each transport."""
 
-import os
-import random
-
 import pytest
 
 from tests.system.cluster.storm import distinct_faults
@@ -13,26 +10,26 @@ from tests.system.releases import PREVIOUS, environment_of
 pytestmark = [pytest.mark.slow(45), pytest.mark.timeout(1200)]
 
 
-def run(directory, setup, schedule):
-    seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
-    print(f"HOLDFAST_SEED={seed} repeats the same choices; the ledger and the logs are in {directory}")
+def run(directory, seed, setup, schedule):
+    print(f"the ledger and the logs are in {directory}")
     return storm(directory, seed, setup, schedule, report=print)
 
 
-def test_workers_that_drain_and_a_node_that_restarts(tmp_path):
-    violations = run(tmp_path, Setup(nodes=1), lambda *_: ["joined", "drained", "killed"])
+def test_workers_that_drain_and_a_node_that_restarts(tmp_path, seed):
+    violations = run(tmp_path, seed, Setup(nodes=1), lambda *_: ["joined", "drained", "killed"])
     assert not violations, "\n".join(violations[:30])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_each_fault_on_each_transport(tmp_path, transport):
-    violations = run(tmp_path, Setup(transport, processes=2 if transport == "workers" else 1), distinct_faults(None))
+def test_each_fault_on_each_transport(tmp_path, transport, seed):
+    setup = Setup(transport, processes=2 if transport == "workers" else 1)
+    violations = run(tmp_path, seed, setup, distinct_faults(None))
     assert not violations, "\n".join(violations[:30])
 
 
 @pytest.mark.long
-def test_the_ledger_finds_the_faults_of_the_previous_release(tmp_path):
+def test_the_ledger_finds_the_faults_of_the_previous_release(tmp_path, seed):
     setup = Setup(release=environment_of(PREVIOUS, tmp_path))
-    violations = run(tmp_path, setup, lambda *_: ["drained", "killed", "drained_while_a_node_is_killed"] * 2)
+    violations = run(tmp_path, seed, setup, lambda *_: ["drained", "killed", "drained_while_a_node_is_killed"] * 2)
     assert len({violation.partition(":")[0] for violation in violations}) >= 5, set(violations)

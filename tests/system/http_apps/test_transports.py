@@ -6,7 +6,6 @@ All requests are signed. A failing random program prints its seed; repeat it wit
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -109,9 +108,7 @@ async def client(deployed: Deployed) -> AsyncIterator[Client]:
 
 
 @short_and_long("count", PROGRAMS_SHORT, 100)
-async def test_random_programs_match_the_model(client: Client, count: int) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", 1 if count == PROGRAMS_SHORT else Random().randrange(1, 1_000_000)))
-    print(f"HOLDFAST_SEED={seed}")
+async def test_random_programs_match_the_model(client: Client, count: int, seed: int) -> None:
     rng, before = Random(seed), await stored_counts(client)
     generator, world = ProgramGenerator(rng, KEYS), World()
     programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(count)]

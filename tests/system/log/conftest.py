@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +24,5 @@ def cluster(tmp_path: Path) -> Iterator[LogCluster]:
 
 
 @pytest.fixture
-def source() -> random.Random:
-    seed = int(os.environ.get("HOLDFAST_SEED", random.SystemRandom().randrange(10**9)))
-    print(f"HOLDFAST_SEED={seed} repeats the same choices")
+def source(seed: int) -> random.Random:
     return random.Random(seed)

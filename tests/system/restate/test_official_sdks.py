@@ -30,6 +30,7 @@ from examples.demo.processes import ROOT, Process, free_ports, node_process, wai
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from holdfast_proto.endpoint_pb2 import Options
+from tests.durations import short_and_long
 from tests.system.restate.sdks import HERE, MODES, endpoint, node_sdk, python_sdk
 from tests.waiting import eventually
 
@@ -374,14 +375,13 @@ class Program:
 
 
 @pytest.mark.parametrize("mode", ["TypeScript, both ways", "TypeScript, request-response", "Python, both ways"])
+@short_and_long("count", 40, 80)
 def test_random_programs_give_the_expected_results_while_their_endpoint_is_killed(
-    mode: str, ingress: Ingress, tmp_path: Path
+    mode: str, count: int, seed: int, ingress: Ingress, tmp_path: Path
 ) -> None:
-    seed = int(os.environ.get("HOLDFAST_SEED", "0")) or Random().randrange(1, 1_000_000)
-    print(f"HOLDFAST_SEED={seed}")
     rng = Random(seed)
-    drawn = [Program(rng, f"p{next(runs)}").draw() for _ in range(40)]
-    with serving(mode, tmp_path) as (app, port), ThreadPoolExecutor(40) as threads:
+    drawn = [Program(rng, f"p{next(runs)}").draw() for _ in range(count)]
+    with serving(mode, tmp_path) as (app, port), ThreadPoolExecutor(count) as threads:
         register(ingress.port, mode, port)
         paths = [f"Programs/top{next(runs)}/run" for _ in drawn]
         answers = [threads.submit(ingress.ask, path, program) for path, (program, _) in zip(paths, drawn, strict=True)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from pathlib import Path
 
 from holdfast import Context, RetryPolicy, Service, TerminalError, asgi, serve
 
@@ -15,6 +16,9 @@ def convert(name: str) -> str:
     with open(os.environ["BEGUN"], "a") as file:
         file.write(f"{name}\n")
     if name.startswith("poison"):
+        # Both must be suspects of the first crash. A new input that kills the process gets another suspect blamed.
+        while not {"poison1", "poison2"}.issubset(Path(os.environ["BEGUN"]).read_text().split()):
+            time.sleep(0.01)
         os._exit(13)
     time.sleep(0.3)
     return "done"

@@ -59,5 +59,6 @@ def test_each_invocation_keeps_the_rules_that_it_began_under(tmp_path: Path) -> 
         noted("order", "undoing", "undone", "refunded")
 
         eventually(lambda: site.invocation(renewed).checkpoints, "it takes its checkpoint")
+        eventually(lambda: site.invocation(renewed).journal_size > 1, "it has made its call again")
         client.cancel(renewed)
         noted("renewed", "waits", "returned", "raised")

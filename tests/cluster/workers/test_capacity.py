@@ -18,6 +18,7 @@ import pytest
 import uvicorn
 
 import holdfast.asgi
+from examples.demo.processes import free_ports
 from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
 from holdfast.errors import DefinitionError
 from holdfast_proto.framing import HAND_BACK_SECONDS
@@ -51,6 +52,7 @@ class Jobs:
         self.name = name or f"jobs{uuid4().hex[:8]}"
         self.begun: list[str] = []
         self.running = self.most_running = 0
+        self.while_blocking = lambda: None
         self._may_end = threading.Semaphore(0)
         self._lock = threading.Lock()
         self.service = service = Service(self.name)
@@ -117,6 +119,7 @@ class Jobs:
     async def _block_loop(self, label: str) -> str:
         self.begun.append(label)
         time.sleep(0.25)  # noqa: ASYNC251
+        self.while_blocking()
         return label
 
     def _work(self, label: str) -> str:
@@ -221,7 +224,9 @@ async def test_a_backlog_waits_on_the_node_and_uses_up_nothing(node, transport, 
 
 
 @pytest.mark.parametrize("transport", ["worker", "dialled"])
-async def test_the_queue_keeps_priorities_and_its_order_across_partitions_and_handlers(node, transport):
+async def test_the_queue_keeps_priorities_and_its_order_across_partitions_and_handlers(node, transport, monkeypatch):
+    # After short jobs the app invites further ones ahead of time, and may hand back only the first of those.
+    monkeypatch.setattr("holdfast._handler.capacity.HELD_SECONDS_MIN", SECONDS_MAX)
     jobs = Jobs()
     async with served(node, transport, jobs, concurrency=1):
         await send(node, jobs, "async_job", "first")
@@ -329,8 +334,8 @@ async def test_a_server_that_is_stopping_begins_no_step(node):
     jobs = Jobs()
     app = holdfast.asgi.app([jobs.service], log_level=None, step_threads=1)
     server = uvicorn.Server(uvicorn.Config(app, log_config=None))
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        address = listening.getsockname()
+    address = "127.0.0.1", free_ports(1)  # Others could get an ephemeral port between the two servers.
+    with socket.create_server(address) as listening:
         serving = asyncio.create_task(server.serve([listening]))
         await command(node, "deployments", "register", f"http://127.0.0.1:{address[1]}", "--http1")
         ids = await send(node, jobs, "wide_job", "")
@@ -419,23 +424,17 @@ async def test_a_queued_job_is_cancelled_or_expires_without_running(node):
 
 
 async def test_a_worker_whose_event_loop_lags_hands_work_back(node):
-    jobs = Jobs()
-    reasons, stop = set(), threading.Event()
+    jobs, reasons = Jobs(), set()
 
-    def watch():
-        while not stop.wait(0.02):
-            queues = json.loads(_http(f"http://127.0.0.1:{node.admin}/workers"))["queues"]
-            reasons.update(each["reason"] for each in queues if each["service"] == jobs.name)
+    def note_reasons():
+        queues = json.loads(_http(f"http://127.0.0.1:{node.admin}/workers"))["queues"]
+        reasons.update(each["reason"] for each in queues if each["service"] == jobs.name)
 
+    jobs.while_blocking = note_reasons
     async with served(node, "worker", jobs):
         url = f"http://127.0.0.1:{node.http}/{jobs.name}/blocking_job/send"
-        watching = asyncio.get_running_loop().run_in_executor(None, watch)
         ids = [json.loads(_http(url, label))["invocationId"] for label in numbered(8)]  # The worker reads them at once.
-        try:
-            assert await results(node, ids) == numbered(8)
-        finally:
-            stop.set()
-            await watching
+        assert await results(node, ids) == numbered(8)
     assert (sorted(jobs.begun), reasons) == (numbered(8), {"its event loop lags"})
 
 

@@ -36,6 +36,7 @@ def start(real, key, environment, tmp_path):
         started.append(process)
         process.start()
         eventually(lambda: main(["health", "--ready"]) == 0, "the worker is ready", process=process)
+        eventually(lambda: pids(real, key), "the node has read its hello", process=process)
         return process
 
     yield start
@@ -116,7 +117,7 @@ def test_long_steps_in_retired_processes_do_not_stop_new_work(real, key, start, 
         assert real.client().request("POST", f"/s{key}/leak/send", str(tmp_path)).status == 202
         eventually(lambda count=count: len(begun.read_text().split()) == count, "the long step runs")
         serving = call(real, key, "pid")
-        eventually(lambda: len(pids(real, key)) == 2, "a replacement")
+        eventually(lambda: sorted(each["draining"] for each in listed(real, key)) == [False, True], "a replacement")
     assert [call(real, key, "pid") for _ in range(3)] == [serving] * 3
     (tmp_path / "go").touch()
     eventually(lambda: has_exited(serving), "it has retired once it could be replaced")

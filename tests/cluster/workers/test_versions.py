@@ -30,13 +30,6 @@ def node(tmp_path_factory):
     assert "Traceback" not in started.process.log.read_text()
 
 
-@pytest.fixture(autouse=True)
-def patient_draining(monkeypatch):
-    """Let a stopping worker wait for a stalled node. Frames that it gave up on would count as a failed attempt."""
-    monkeypatch.setattr("holdfast._connector.ACKNOWLEDGE_SECONDS_MAX", 60)
-    monkeypatch.setattr("holdfast._session_host.CLOSE_SECONDS_MAX", 60)
-
-
 async def start_waiting(node, service):
     """Start the service's `wait` handler, and return the invocation's id once its first step is stored."""
     sent = await asyncio.to_thread(node.json, "send", f"{service}/wait")

@@ -178,6 +178,7 @@ async def test_replicas_that_compute_the_time_at_their_start_are_one_version_and
     first = replica()
     async with first.running():
         await soon(lambda: listed(node, first.version), "the first replica")
+        await soon(lambda: not versions(node)[first.version]["vacant_since_ms"], "its version counts as served")
         async with replica().running():
             await soon(lambda: len(listed(node, first.version)) == 2, "both replicas")
         assert "same source files" not in caplog.text

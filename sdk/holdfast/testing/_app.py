@@ -135,10 +135,25 @@ class EngineApp:
             while (to_app := node.take()) is not None:
                 session.receive(to_app)
                 moved = True
-            while (to_node := session.take()) is not None:
-                self._process.run(partial(node.receive, to_node))
-                moved = True
+            moved |= self._deliver_to_node(node, session)
         return moved
+
+    def _deliver_to_node(self, node: NodeSession, session: Session) -> bool:
+        moved = False
+        while (flush := session.take()) is not None:
+            self._process.run(partial(node.receive, flush))
+            moved = True
+        return moved
+
+    def save_results(self) -> None:
+        """Deliver the results of steps that a crash of the node would otherwise lose.
+
+        An attempt normally keeps a result until the node has recorded it. One that suspends at every await has ended by
+        then.
+        """
+        if self._replays:
+            for served in self._served.values():
+                self._deliver_to_node(served.node, served.session)
 
     def send_heartbeat(self) -> None:
         """Send heartbeats for steps that wait for a retry, before time advances. Time stands still while a

@@ -84,6 +84,7 @@ class EngineDriver:
         self.clock = EngineClock(started_ms)
         self._loop = asyncio.get_running_loop()
         self.disk = SimulatedDisk()
+        self._jitter = random.Random(seed)
         self.app = EngineApp(
             self.clock,
             self.wake,
@@ -109,7 +110,7 @@ class EngineDriver:
         self.deploy(services)
 
     def _start_node(self) -> None:
-        self.node = EngineNode(self.clock, self.disk, self.app, self._failed)
+        self.node = EngineNode(self.clock, self.disk, self.app, self._jitter, self._failed)
         self.app.connect(self.node.process)
         self.clock.scheduler.run_until(lambda: self._failure is not None or self.node.leads)
         self._check()
@@ -279,6 +280,7 @@ class EngineDriver:
     # ------------------------------------------------------------ failures
 
     def crash_node(self) -> None:
+        self.app.save_results()
         self.node.end()
         self.app.disconnect()
         self._start_node()

@@ -28,7 +28,7 @@ class EngineOptions(TypedDict, total=False):
     crash_rate: float
     """The share of steps after which the app crashes, before their result is recorded. Default: 0."""
     seed: int
-    """Random seed for ``crash_rate``. Default: 0."""
+    """Random seed for ``crash_rate`` and for the jitter of retries. Default: 0."""
     resources: Mapping[Provider, Provider]
     """Replacements for the providers passed to `needs`, as in ``{database: fake_database}``."""
     interceptors: Iterable[Interceptor]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
@@ -61,7 +62,12 @@ class EngineNode:
     """One run of the node, from its recovery from ``disk`` until `end`. Errors during the start propagate."""
 
     def __init__(
-        self, clock: EngineClock, disk: SimulatedDisk, sessions: Sessions, failed: Callable[[BaseException], None]
+        self,
+        clock: EngineClock,
+        disk: SimulatedDisk,
+        sessions: Sessions,
+        jitter: random.Random,
+        failed: Callable[[BaseException], None],
     ) -> None:
         self.process = Process(
             clock.scheduler,
@@ -74,6 +80,7 @@ class EngineNode:
         self._clock = clock
         self._disk = disk
         self._sessions = sessions
+        self._jitter = jitter
         self._failed = failed
         self._catalog = Catalog.of((), Settings(retry_max_attempts=ATTEMPTS_MAX))
         self.processors: dict[int, PartitionProcessor] = {}
@@ -115,7 +122,7 @@ class EngineNode:
         options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.
 
         def invoker(host: InvokerHost) -> Invoker:
-            self._invokers[PARTITION] = Invoker(host, self._sessions, lambda: self._catalog, options)
+            self._invokers[PARTITION] = Invoker(host, self._sessions, lambda: self._catalog, options, self._jitter)
             return self._invokers[PARTITION]
 
         return LeaderDuties(

@@ -452,3 +452,44 @@ async def test_argument_in_the_query_string_is_refused_instead_of_defaulted() ->
             assert await asked.call(listing, 2) == 2
         for path in ("/shop/listing", "/shop/listing?token=page", "/shop/listing/send?delay=1s"):
             assert await engine.options(headers={"x-restate-ingress-path": path}).call(listing) == 1
+
+
+@pytest.mark.parametrize("iterations", range(8))
+async def test_a_step_survives_a_crash_of_the_node_at_any_moment(iterations: int) -> None:
+    shop, charges = Service("shop"), list[int]()
+
+    async def charge() -> None:
+        charges.append(1)
+
+    @shop.handler
+    async def buy(ctx: Context) -> None:
+        await ctx.run(charge)
+        await ctx.run(charge)
+
+    async with Engine([shop]) as engine:
+        run = await engine.send(buy)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await engine.crash("node")
+        await run.result()
+    assert charges == [1, 1]
+
+
+async def test_the_seed_decides_the_times_of_retries() -> None:
+    shop = Service("shop")
+
+    async def decline() -> None:
+        raise ConnectionError("declined")
+
+    @shop.handler(retry=RetryPolicy(initial_interval="1h", max_interval="1h", max_attempts=4), on_max_attempts="fail")
+    async def buy(ctx: Context) -> None:
+        await ctx.run(decline)
+
+    durations = []
+    for seed in (0, 0, 1):
+        async with Engine([shop], seed=seed) as engine:
+            start = engine.now
+            with pytest.raises(TerminalError, match="declined"):
+                await engine.call(buy)
+            durations.append(engine.now - start)
+    assert durations[0] == durations[1] != durations[2]

@@ -371,7 +371,7 @@ async def test_a_batch_starts_by_count_by_bytes_or_by_time_and_each_caller_gets_
         handles = [await engine.send(double, number) for number in (1, -2, 3, 10**14, 10**9, 4)]
         await engine.crash("node")
         await engine.advance("9s")
-        assert [each for each in done if each[0] != "failed"] == [[1, -2, 3], [10**14]]
+        assert sorted(each for each in done if each[0] != "failed") == [[1, -2, 3], [10**14]]  # They run at once.
         assert why(engine, handles[-1]).text == "it waits in a batch, which has 2 of 3 items"
         assert await outcomes(handles) == [2, "error 422", 6, 2 * 10**14, 2 * 10**9, 8]
         assert (done[-1], ["failed", -2, 422] in done) == ([10**9, 4], True)

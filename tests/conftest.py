@@ -8,6 +8,7 @@ from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
@@ -20,9 +21,17 @@ SLOW_TIMEOUT_SECONDS = 600
 os.environ.update(OFFLINE)  # The examples, the manual and the child processes of tests run agents too.
 os.environ.pop("AGENT_MODEL", None)  # It would make the agent example call a real provider.
 
-# Hypothesis would otherwise fail a test when the machine stalls for 0.2 s.
-settings.register_profile("holdfast", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("holdfast")
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Make Hypothesis draw the same examples in each run. With ``--hypothesis-seed`` it searches for new ones."""
+    is_fixed = config.getoption("hypothesis_seed", None) is None
+    # With a deadline or that health check, a test would fail when the machine stalls.
+    settings.register_profile(
+        "holdfast", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=is_fixed
+    )
+    settings.load_profile("holdfast")
+    if is_fixed:  # It also draws from the constants of the imported modules, which depend on the earlier tests.
+        providers.is_local_module_file = lambda path: False
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -355,6 +355,7 @@ async def test_a_change_that_a_replay_would_lose_is_reported():
 async def test_a_large_table_is_copied_once_and_compared_without_a_call_for_each_row():
     shared, calls = Shared({"rows": [{"id": number} for number in range(20_000)], "log": []}, ()), []
     await step(shared, lambda deps: deps["log"].append(1))
+    gc.collect()  # The finalizers of other tests' garbage would count as calls.
     sys.setprofile(lambda frame, event, _: event == "call" and calls.append(None))
     try:
         await step(shared, lambda deps: deps["log"].append(2))

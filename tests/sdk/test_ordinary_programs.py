@@ -49,6 +49,7 @@ from holdfast_proto.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import MakeDriver
 from tests.sdk.inline_handlers import failure, service, settle
+from tests.waiting import eventually
 
 # -------------------------------------------------------------------- unusual errors
 
@@ -138,8 +139,9 @@ async def test_exception_in_one_thread_callback_does_not_block_the_others() -> N
     loop.set_exception_handler(lambda _, context: reported.append(context))
     workers, ended = WorkerThreads(loop, "test", 4), loop.create_future()
     workers.submit(Job(raise_no_stock), lambda job: None, lambda: {}["missing"])
-    workers.submit(Job(raise_no_stock), lambda job: time.sleep(0.05), lambda: ended.set_result(None))
-    time.sleep(0.2)  # noqa: ASYNC251 - so that both callbacks are in one batch
+    eventually(lambda: len(workers._finished) == 1, "the first job has ended")
+    workers.submit(Job(raise_no_stock), lambda job: None, lambda: ended.set_result(None))
+    eventually(lambda: len(workers._finished) == 2, "both callbacks are in one batch")
     await asyncio.wait_for(ended, 10)
     workers.close()
     assert isinstance(reported[0]["exception"], KeyError)

@@ -230,6 +230,10 @@ class ReadableLog(PartitionLog, Protocol):
     def leader(self) -> str | None:
         """The name of the node that leads the group, as far as this replica knows."""
 
+    @property
+    def recovered(self) -> bool:
+        """Whether the group can rely on this node again after its restart, so that another node may be taken down."""
+
     def read(self, start: int, end: int, bytes_max: int, done: FetchCallback) -> None:
         """Read the committed entries ``start`` to ``end`` (exclusive) in a worker thread.
 

@@ -2047,7 +2047,6 @@ class Undo(_message.Message):
     BEGAN_AFTER_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     DRAWN_AFTER_FIELD_NUMBER: _builtins.int
-    REGISTERED_AFTER_FIELD_NUMBER: _builtins.int
     block_after: _builtins.int
     """the position at which the saga's block began"""
     began_after: _builtins.int
@@ -2058,8 +2057,6 @@ class Undo(_message.Message):
     """The position at which the first ctx.uuid() among its arguments was drawn. It is absent if there is none, and for a
     saga beside other tasks, whose references must not change.
     """
-    registered_after: _builtins.int
-    """the position at which the undo was registered"""
     def __init__(
         self,
         *,
@@ -2067,11 +2064,10 @@ class Undo(_message.Message):
         began_after: _builtins.int = ...,
         left: _builtins.int = ...,
         drawn_after: _builtins.int | None = ...,
-        registered_after: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "drawn_after", b"drawn_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left", "registered_after", b"registered_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after", "began_after", b"began_after", "block_after", b"block_after", "drawn_after", b"drawn_after", "left", b"left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__drawn_after: _TypeAlias = _typing.Literal["drawn_after"]  # noqa: Y015
     _WhichOneofArgType__drawn_after: _TypeAlias = _typing.Literal["_drawn_after", b"_drawn_after"]  # noqa: Y015

@@ -61,7 +61,7 @@ class Saga:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._registered: list[tuple[str, partial[Future[Any]], int]] = []  # The last item is the position.
+        self._registered: list[tuple[str, partial[Future[Any]]]] = []
         self._position = 0  # The number of commands that precede the block.
         self._failures: list[str] = []
         self._started_steps: list[int] = []
@@ -80,8 +80,7 @@ class Saga:
         ``ctx.call``."""
         start: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
         name = describe(action.definition.function if isinstance(action, Handler) else action)
-        position = 0 if self._handler is None else self._handler.saga_parts()[0].position
-        self._registered.append((name, partial(start, action, *args, **kwargs), position))
+        self._registered.append((name, partial(start, action, *args, **kwargs)))
         self._block.has_undos = True
 
     def _enter(self) -> None:
@@ -238,9 +237,9 @@ class Saga:
     def _compensate(self) -> Iterator[Future[Any]]:
         began = 0 if self._handler is None else self._handler.saga_parts()[0].position
         while self._registered:
-            name, start, registered = self._registered[-1]
+            name, start = self._registered[-1]
             try:
-                future = start() if self._handler is None else self._start_marked(start, registered, began)
+                future = start() if self._handler is None else self._start_marked(start, began)
                 if self._handler is None and inspect.iscoroutine(future):
                     future = cast("Future[Any]", asyncio.ensure_future(future))
                 if self._handler is not None or asyncio.isfuture(future):
@@ -252,11 +251,11 @@ class Saga:
                 self._failures.append(f"{name}: {problem.message}")
             self._registered.pop()
 
-    def _start_marked(self, start: partial[Future[Any]], registered: int, began: int) -> Future[Any]:
+    def _start_marked(self, start: partial[Future[Any]], began: int) -> Future[Any]:
         """Start an undo, and record in its command what it undoes, so that a reset does not keep that."""
         journal, (action, *args) = self._context.saga_parts()[0], start.args
         left = len(self._registered) - 1
-        mark = Undo(block_after=self._position, registered_after=registered, began_after=began, left=left)
+        mark = Undo(block_after=self._position, began_after=began, left=left)
         drawn = self._context.references.undo(action, tuple(args), start.keywords, began)
         if drawn is not None and not self._block.task:
             mark.drawn_after = drawn

@@ -36,8 +36,9 @@ from tests.programs.repartition.rig import DividingRig, rows_of
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 ORDERS, DISTURBED_ROUNDS, ROUNDS_MAX = 6, 25, 90
-MAY_BE_REPEATED = re.compile(r"unsafe: ((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own[^;]*$")
-"""A refusal whose only doubt is about steps that do no harm when they run again."""
+_HARMLESS = r"(((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own|an awakeable keeps)[^;]*"
+MAY_BE_REPEATED = re.compile(rf"unsafe: {_HARMLESS}(; and {_HARMLESS})?$")
+"""A refusal whose only doubts are about steps that do no harm when they run again, or answers that pay for nothing."""
 Program = list[list[Any]]
 
 

@@ -10,7 +10,17 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, IngressError, Limit, Service, TerminalError, saga
+from holdfast import (
+    Context,
+    IngressError,
+    Limit,
+    Service,
+    TerminalError,
+    Workflow,
+    WorkflowContext,
+    WorkflowSharedContext,
+    saga,
+)
 from holdfast.testing import Engine
 
 Order = Callable[[Context], Awaitable[None]]
@@ -45,6 +55,11 @@ def check() -> None:
 def ship(reference: str = "") -> None:
     check()
     world.shipments += 1
+
+
+def charge_and_fail(reference: str) -> None:
+    charge(reference)
+    check()
 
 
 def pack(reference: str = "") -> None: ...
@@ -214,16 +229,55 @@ async def charges_before_its_saga(ctx: Context) -> None:
     await ctx.run(charge, reference := str(ctx.uuid()))
     async with saga(ctx) as steps:
         steps.undo(refund, reference)
-        await ctx.run(ship, reference)
+        await ctx.run(ship)
 
 
-async def undoes_two_steps_with_one_reference(ctx: Context) -> None:
+async def undoes_two_steps(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(unpack, parcel := str(ctx.uuid()))
+        await ctx.run(pack, parcel)
+        steps.undo(refund, reference := str(ctx.uuid()))
+        await ctx.run(charge_and_fail, reference)
+        await ctx.run(ship)
+
+
+async def has_one_reference_for_all(ctx: Context) -> None:
     async with saga(ctx) as steps:
         steps.undo(unpack, reference := str(ctx.uuid()))
+        steps.undo(unpack, reference)
         await ctx.run(pack, reference)
-        steps.undo(refund, reference)
         await ctx.run(charge, reference)
-        await ctx.run(ship, reference)
+        await ctx.run(ship)
+
+
+async def registers_its_undo_too_late(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(unpack, parcel := str(ctx.uuid()))
+        await ctx.run(pack, parcel)
+        await ctx.run(charge_and_fail, reference := str(ctx.uuid()))
+        steps.undo(refund, reference)
+
+
+async def refunds_a_failed_charge(ctx: Context) -> None:
+    async with on_error(ctx, refund, reference := str(ctx.uuid())):
+        await ctx.run(charge_and_fail, reference)
+    await ctx.run(ship)
+
+
+async def refunds_in_a_branch(ctx: Context) -> None:
+    await ctx.run(charge, reference := str(ctx.uuid()))
+    if await ctx.run(lambda: world.is_broken, name="is_sold_out"):
+        await ctx.run(refund, reference)
+        await ctx.run(check)
+    else:
+        await ctx.run(ship)
+
+
+async def refunds_beside_a_failure(ctx: Context) -> None:
+    reference = str(ctx.uuid())
+    if any(await asyncio.gather(ctx.run(charge, reference), ctx.run(ship), return_exceptions=True)):
+        await ctx.run(refund, reference)
+        raise TerminalError("not shipped")
 
 
 @pytest.mark.parametrize(
@@ -246,7 +300,15 @@ async def undoes_two_steps_with_one_reference(ctx: Context) -> None:
         (only_ships, True, 1, "failure handler"),
         (charges_by_id, True, "charge", "failure handler"),
         (raises_after_its_work, True, "charge", "failure handler"),
-        (undoes_two_steps_with_one_reference, True, None, "failure handler"),
+        (undoes_two_steps, True, None, "failure handler"),
+        (charges, True, "charge", "failure handler"),
+        (charges_and_raises, True, "charge", "failure handler"),
+        (has_one_reference_for_all, False, None, "charge .* no undo of its own"),
+        (registers_its_undo_too_late, False, None, "charge_and_fail .* no undo of its own"),
+        (refunds_in_a_branch, False, "is_sold_out", "refund .* may have undone charge"),
+        (refunds_in_a_branch, False, 1, "refund .* may have undone charge"),
+        (refunds_later, False, "charge", "pay_back .* is not due yet, and would be cancelled"),
+        (refunds_beside_a_failure, False, "charge", "charge .* would keep its ctx.uuid.* from entry 1"),
     ],
 )
 async def test_what_ran_after_the_failure_needs_force_whatever_is_kept(
@@ -258,20 +320,17 @@ async def test_what_ran_after_the_failure_needs_force_whatever_is_kept(
 
 
 @pytest.mark.parametrize(
-    ("order", "on_failure", "step"),
+    ("order", "step"),
     [
-        (refunds, False, "charge"),
-        (refunds_by_call, False, "parts/pay"),
-        (refunds_for_its_own_error, False, "charge"),
-        (paid_in_callee, False, "1"),
-        (charges, True, "charge"),
-        (charges_and_raises, True, "charge"),
+        (refunds, "charge"),
+        (refunds_by_call, "parts/pay"),
+        (refunds_for_its_own_error, "charge"),
+        (refunds_a_failed_charge, "charge_and_fail"),
+        (paid_in_callee, "1"),
     ],
 )
-async def test_a_refusal_names_the_undone_step_and_a_reset_from_there_needs_no_force(
-    order: Order, on_failure: bool, step: str
-) -> None:
-    async with failed(order, on_failure=on_failure) as handle:
+async def test_a_refusal_names_the_undone_step_and_a_reset_from_there_needs_no_force(order: Order, step: str) -> None:
+    async with failed(order) as handle:
         with pytest.raises(IngressError, match=f"and nothing else, reset with --from {step},"):
             await handle.reset()
         await handle.reset(from_step=step)
@@ -279,7 +338,44 @@ async def test_a_refusal_names_the_undone_step_and_a_reset_from_there_needs_no_f
         assert (list(world.is_paid.values()), world.shipments) == ([False, True], 1)
 
 
-@pytest.mark.parametrize("order", [charges_as_a_fallback, charges_before_its_saga, undoes_two_steps_with_one_reference])
+@pytest.mark.parametrize("order", [charges, charges_and_raises])
+async def test_a_forced_reset_from_the_step_that_a_failure_handler_has_undone_charges_anew(order: Order) -> None:
+    async with failed(order, on_failure=True) as handle:
+        await handle.reset(from_step="charge", force=True)
+        await handle.result()
+        assert (list(world.is_paid.values()), world.shipments) == ([False, True], 1)
+
+
+@pytest.mark.parametrize("how", ["awakeable", "late awakeable", "promise"])
+async def test_a_confirmation_of_a_refunded_payment_is_not_delivered_again_without_force(how: str) -> None:
+    global world
+    world, orders, awakeables = World(), Workflow("orders"), []
+
+    @orders.handler
+    async def confirm(ctx: WorkflowSharedContext) -> None:
+        await ctx.promise("paid", bool).resolve(True)
+
+    @orders.main
+    async def place(ctx: WorkflowContext) -> None:
+        paid = ctx.awakeable(bool)
+        awakeables.append(paid.id)
+        ctx.set("callback", paid.id)
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := str(ctx.uuid()))
+            await ctx.run(charge, reference)
+            await ctx.sleep("1h")
+            await ctx.run(ship)
+
+    async with Engine([orders]) as engine:
+        handle = await engine.send(place["a"])
+        await engine.advance("2h" if how == "late awakeable" else "1m")
+        await (engine.call(confirm["a"]) if how == "promise" else engine.resolve_awakeable(awakeables[0], True))
+        await engine.advance("2h")
+        with pytest.raises(IngressError, match=f"{how.split()[-1]}.* may report work that was undone"):
+            await handle.reset()
+
+
+@pytest.mark.parametrize("order", [charges_as_a_fallback, charges_before_its_saga, undoes_two_steps])
 async def test_work_that_stands_or_that_a_saga_has_undone_needs_no_force(order: Order) -> None:
     async with failed(order) as handle:
         await handle.reset()
@@ -300,7 +396,7 @@ async def test_a_step_of_an_undone_saga_that_has_no_undo_of_its_own_needs_force(
             await ctx.run(pack, "" if how == "plain" else reference)
             if how == "before another undo":
                 steps.undo(unpack, reference)
-            await ctx.run(ship, reference)
+            await ctx.run(ship)
 
     async with failed(order) as handle:
         with pytest.raises(IngressError, match=r": (pack|parts/pay_and_ship) \(entry \d+\) has no undo of its own"):

@@ -46,6 +46,6 @@ def discard(context: ApplyContext, update: InvocationUpdate) -> None:
         context.storage.delete_group(t.OUTPUT, update.sub)
 
 
-def read(context: ApplyContext, update: InvocationUpdate) -> dict[bytes, bytes]:
-    """Return the kept notifications by their keys."""
-    return {key: body for key, body in context.storage.scan(t.OUTPUT, update.sub) if key}
+def read(storage: t.TableReader, sortable_id: bytes) -> dict[bytes, bytes]:
+    """Return the kept notifications of an invocation by their keys."""
+    return {key: body for key, body in storage.scan(t.OUTPUT, sortable_id) if key}

@@ -2,12 +2,11 @@
 
 The journal does not say what a step does. So anything with an effect that follows the failure may have undone anything,
 even a payment that only the input reports. An undo is understood only if it shares a ``ctx.uuid()`` with a step, and it
-then accounts for that one step.
+then accounts for the first step that got that reference.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
 from itertools import takewhile
 from operator import attrgetter
 
@@ -31,16 +30,20 @@ class Aftermath:
         """The index from which the handler may have known of the failure."""
         self.cleanup = [each for each in acts if each.index >= self.start]
         """The other commands with an effect from there on."""
-        self.repeated = [each for each in acts if cut <= each.index < self.start and self._may_have_acted(each)]
+        self.shared = {number for each in self.cleanup for number in each.issued_at.shares_with}
+        """The commands, by number, whose references the cleanup has got too."""
+        work = [each for each in acts if cut <= each.index < self.start]
+        acted = {each for each in work if self._may_have_acted(each) or (is_chosen and each.number in self.shared)}
+        self.renews = bool(self.undos or (acted and (self.cleanup or self.failure_handler is not None)))
+        # A step that has failed may still have acted, and only its reference would tell its provider.
+        self.repeated = [
+            each for each in work if each in acted or (self.renews and each.code == M.RUN and _has_reference(each))
+        ]
         """The work before the failure that is done again."""
-        self.renews = bool(self.undos or (self.repeated and (self.cleanup or self.failure_handler is not None)))
-        self._starts_over = is_chosen and self.renews and all(each.index >= cut for each in acts)
-        """Whether the operator has chosen to keep no work, and thereby says that the cleanup has undone it."""
-        by_hand = [each for each in self.cleanup if self._starts_over and self._may_be_an_undo(each)]
-        others = set(by_hand)
-        self._undo_of = _match(
-            [each for each in acts if each.index >= cut and each not in others], self.undos + by_hand
-        )
+        # By choosing to keep no work, the operator says that the cleanup has undone it.
+        starts_over = is_chosen and self.renews and all(each.index >= cut for each in acts)
+        by_hand = [each for each in self.cleanup if starts_over and self._may_be_an_undo(each)]
+        self._undo_of = _match([each for each in acts if each.index >= cut], self.undos + by_hand)
 
     @property
     def unexplained(self) -> list[Entry]:
@@ -51,16 +54,7 @@ class Aftermath:
     @property
     def not_undone(self) -> list[Entry]:
         """The work that is done again with new references, although it may still stand."""
-        if not self.renews or self.is_undone_by_failure_handler:
-            return []
-        return [each for each in self.repeated if each not in self._undo_of]
-
-    @property
-    def is_undone_by_failure_handler(self) -> bool:
-        """Whether the operator has chosen to repeat the run's only work. The handler's own steps are not known here."""
-        if self.failure_handler is None or not self._starts_over or self.cleanup or len(self.repeated) != 1:
-            return False
-        return self._run.has_succeeded(self.repeated[0]) and self._has_new_reference(self.repeated[0])
+        return [each for each in self.repeated if each not in self._undo_of] if self.renews else []
 
     def _find_start(self, acts: list[Entry]) -> int:
         run, cut = self._run, self._cut
@@ -91,30 +85,19 @@ class Aftermath:
     def _may_be_an_undo(self, command: Entry) -> bool:
         """A send does not count, since it may not have been carried out."""
         has_ended = command.code in (M.RUN, M.CALL) and self._run.has_succeeded(command)
-        return has_ended and command.issued_at.in_except and self._has_new_reference(command)
+        is_renewed = _has_reference(command) and self._run.index_after(command.issued_at.drawn_after) >= self._cut
+        return has_ended and command.issued_at.in_except and is_renewed
 
-    def _has_new_reference(self, command: Entry) -> bool:
-        marks = command.issued_at
-        return marks.HasField("drawn_after") and self._run.index_after(marks.drawn_after) >= self._cut
+
+def _has_reference(command: Entry) -> bool:
+    return command.issued_at.HasField("drawn_after")
 
 
 def _match(steps: list[Entry], undos: list[Entry]) -> dict[Entry, Entry]:
-    """Return the undo of each step that has one.
-
-    An undo belongs to the first step that got its reference. If that has an undo already, it belongs to the next step
-    that got the reference after the undo was registered."""
-    users: defaultdict[int, deque[Entry]] = defaultdict(deque)  # A reference goes by the number of its first user.
-    for step in steps:
-        for reference in (step.number, *step.issued_at.shares_with):
-            users[reference].append(step)
+    """Return the undo of each step that has one. An undo with several references belongs to the latest of them."""
+    without_undo = {step.number: step for step in steps}  # A reference goes by the number of its first user.
     undo_of: dict[Entry, Entry] = {}
-    for undo in sorted(undos, key=attrgetter("issued_at.undo.registered_after")):
-        registered = undo.issued_at.undo.registered_after
-        for reference in reversed(undo.issued_at.shares_with):
-            waiting = users[reference]
-            while waiting and (waiting[0] in undo_of or reference < waiting[0].number <= registered):
-                waiting.popleft()
-            if waiting:
-                undo_of[waiting.popleft()] = undo
-                break
+    for undo in undos:
+        if number := max((each for each in undo.issued_at.shares_with if each in without_undo), default=0):
+            undo_of[without_undo.pop(number)] = undo
     return undo_of

@@ -20,7 +20,7 @@ from holdfast_partition_processor.machine.invocation import failure_handler, lif
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.limits import holds, recorded_holds
-from holdfast_partition_processor.machine.reset import batched_work, kept_updates
+from holdfast_partition_processor.machine.reset import batched_work, kept_updates, stale_messages
 from holdfast_partition_processor.machine.reset.aftermath import Aftermath
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed, undoes_before
@@ -108,8 +108,9 @@ def _advice_on_undone_work(storage: t.Storage, run: RecordedRun, now_ms: int) ->
             undone = f"{listed(aftermath.repeated)} and nothing else"
             return f"If that has undone {undone}, reset with --from {from_step}, which gives it new references"
     return (
-        "If that has undone a step with a ctx.uuid(), choose the step with --from and pass force; if it has undone "
-        "anything else, start a new run"
+        "If that has undone a step with a ctx.uuid(), ask for a reset from that step without force, which says what to "
+        "check there, and force it only if a dry run reports new references; in any other case of undone work, start a "
+        "new run"
     )
 
 
@@ -127,16 +128,17 @@ def _plan(
     repeated = _repeated(run, cut, reopened)
     aftermath = Aftermath(run, cut, is_chosen=bool(from_step))
     renews = aftermath.renews
-    if renews:
-        _check_references_are_renewed(run, cut, aftermath)
+    _check_references_are_renewed(run, cut, aftermath, chosen)
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_aftermath_doubts(run, aftermath), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += kept_updates.doubts(run, cut, renews)
-    doubts += _call_doubts(run, cut, aftermath)
+    doubts += _call_doubts(run, cut, aftermath, now_ms)
     if renews:
         doubts += _forgotten_work_doubts(row, run.commands_before(aftermath.start))
-        doubts += _stale_message_doubts(run, cut)
-    elif not from_step and (done := [each for each in aftermath.repeated if run.has_succeeded(each)]):
+        doubts += stale_messages.doubts(storage, run, cut)
+    elif from_step:
+        doubts += _dropped_undo_doubts(run, aftermath)
+    elif done := [each for each in aftermath.repeated if run.has_succeeded(each)]:
         doubts.append(
             f"{listed(done)} would run again with the same references, because its permit must be taken again (if a "
             f"repetition does no harm, reset with --from {cut})"
@@ -308,11 +310,14 @@ def _check_keeps_nothing_undone(run: RecordedRun, cut: int) -> None:
         raise ResetRefused(Outcome.CONFLICT, f"a saga was undone by {listed(undos)}, but {what}; {advice}")
 
 
-def _check_references_are_renewed(run: RecordedRun, cut: int, aftermath: Aftermath) -> None:
+def _check_references_are_renewed(run: RecordedRun, cut: int, aftermath: Aftermath, chosen: Entry | None) -> None:
     """Raise ResetRefused if a step that may have been undone would keep its reference, which was drawn earlier."""
     # The undos of a saga tell which references of its block must be renewed.
     end = min((run.index_after(each.issued_at.undo.block_after) for each in aftermath.undos), default=run.end)
-    for step in (each for each in aftermath.repeated if each.index < end):
+    steps = [each for each in aftermath.repeated if aftermath.renews and each.index < end]
+    if chosen is not None and chosen.number in aftermath.shared:  # Its command is kept if others ran beside it.
+        steps.append(chosen)
+    for step in steps:
         if step.issued_at.HasField("drawn_after") and (start := run.index_after(step.issued_at.drawn_after)) < cut:
             problem = f"{step} may have been undone, but would keep its ctx.uuid(), which was drawn earlier"
             raise ResetRefused(Outcome.CONFLICT, f"{problem}; reset it from entry {start} or earlier")
@@ -354,7 +359,7 @@ def _aftermath_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
     at_risk = listed(earlier) or "work that was done elsewhere, such as a payment"
     if unexplained := aftermath.unexplained:
         yield f"it went on to run {listed(unexplained)}, which may have undone {at_risk}"
-    if handler is not None and not aftermath.is_undone_by_failure_handler:
+    if handler is not None:
         report = encode_invocation_id(failure_handler.callee_id(run.row, handler))
         yield f"its failure handler {handler.handler} ({report}) may have undone {at_risk}"
     if unfinished := _unfinished(run, undos):
@@ -368,7 +373,18 @@ def _aftermath_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
         yield f"{listed(standing)} has no undo of its own that shares a ctx.uuid() with it, so it may be done twice"
 
 
-def _call_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[str]:
+def _dropped_undo_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
+    """A handler may undo work before any failure, because of a result that it got."""
+    if sharing := [each for each in aftermath.repeated if each.issued_at.shares_with]:
+        numbers = {number for each in sharing for number in each.issued_at.shares_with}
+        owners = listed([each for each in run.steps if each.number in numbers])
+        yield f"{listed(sharing)} would be dropped, and may have undone {owners}, whose ctx.uuid() would stay the same"
+
+
+def _call_doubts(run: RecordedRun, cut: int, aftermath: Aftermath, now_ms: int) -> Iterator[str]:
+    sends = (each for each in aftermath.cleanup if each.code == M.ONE_WAY_CALL and each.index >= cut)
+    if delayed := [each for each in sends if each.message.invoke_time > now_ms and not run.finds_callee_again(each)]:
+        yield f"{listed(delayed)} is not due yet, and would be cancelled"
     undos = set(aftermath.undos)
     calls = [each for each in run.steps if each.index >= cut and each.code in CALLS and each not in undos]
     calls = [each for each in calls if not run.was_refused(each)]
@@ -382,27 +398,6 @@ def _call_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[s
             f"find its earlier callee and not do its work again; in that case, if the work was undone, first purge "
             f"{callees}"
         )
-
-
-def _confirms_cancel_on(run: RecordedRun, result: Entry) -> bool:
-    command = run.command_of.get(result.message.completion_id)
-    return command is not None and command.code == M.AWAIT_EVENT and command.message.cancels
-
-
-def _stale_message_doubts(run: RecordedRun, cut: int) -> Iterator[str]:
-    """Yield the doubts about signals, events and promises that belong to work which was undone."""
-    dropped = run.entries[cut - 1 : run.end - 1]
-    received = [
-        each
-        for each in dropped
-        if (each.code == M.SIGNAL and each.message.HasField("signal_name"))
-        or (each.code == M.GET_PROMISE and run.has_succeeded(each))
-        or (each.code == M.AWAIT_EVENT_COMPLETION and not each.is_failure and not _confirms_cancel_on(run, each))
-    ]
-    if received:
-        yield f"it would receive {listed(received)} again, which may report work that was undone, such as a payment"
-    if keyed := [each for each in dropped if each.code == M.PUBLISH_EVENT and each.message.HasField("idempotency_key")]:
-        yield f"{listed(keyed)} has an idempotency key, so its subscribers would not do their work again"
 
 
 def _forgotten_work_doubts(row: Invocation, reached: int) -> Iterator[str]:

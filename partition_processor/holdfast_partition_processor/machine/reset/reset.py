@@ -112,7 +112,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
     unmoved = plan.cut if plan.run.cancellation is None else min(plan.cut, plan.run.cancellation.index)
     large_reads = [each for each in storage.scan(t.LARGE_READS, old.sub) if each[1] < unmoved]
     progress = list(storage.scan(t.STEP_RECORDS, old.sub))
-    late = late_results.read(context, old)
+    late = late_results.read(storage, old.sub)
     earlier = earlier_runs.keep(context, row)
     _end_old_run(context, old)
     _roll_back(context, old, plan)

@@ -565,7 +565,12 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         router = self._node.router
         # The partition is determined on a single node too, because that validates the request.
         partition = None if operation.leader_of is None else operation.leader_of(self, request)
-        if partition is None or router.alone:
+        if partition is None:
+            return await operation.implementation(self, request)
+        if router.alone:
+            # After a crash the tables lack acknowledged writes, until the log has been applied again.
+            if not all(each.has_led or each.failure is not None for each in self._node.processors.values()):
+                raise Unavailable("this node is starting, and has not applied its log yet")
             return await operation.implementation(self, request)
         try:
             response = await at_leader(

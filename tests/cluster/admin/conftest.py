@@ -66,7 +66,7 @@ class Partition:
         self.storage = MemoryStorage()
         self.known_to_stall: list[bytes] | None = None
         self.log = Log()
-        self.is_leading = True
+        self.is_leading = self.has_led = True
         self.leader: str | None = None
         self.term = 1
         self.applied_index = 0

@@ -27,7 +27,7 @@ PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
 BLOCKS = range(10_000, 32_000, PORTS_PER_BLOCK)
 CLAIMS_MAX = 64
-READY_SECONDS_MAX = 60.0  # a start takes a second or two on an idle machine
+READY_SECONDS_MAX = 180.0  # a start takes a second or two, but a minute on a busy machine that must compile it
 ROOT = Path(__file__).resolve().parents[2]
 _claims: list[BinaryIO] = []
 

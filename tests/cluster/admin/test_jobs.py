@@ -6,9 +6,10 @@ from collections import Counter
 
 import pytest
 
-from holdfast_cluster.admin.jobs import parts, runner
+from holdfast_cluster.admin.jobs import parts, runner, store
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.job import JobState
 from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_proto.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node
@@ -193,8 +194,32 @@ async def test_a_selection_that_is_held_up_fails_and_changes_nothing(live, monke
 
     monkeypatch.setattr(parts.JobParts, "step", without_partition_1)
     result = await live.cli("invocations", "kill", "--service", "orders", "--yes")
-    assert (result.code, "partition 1 has no leader; nothing was changed" in result.err) == (4, True)
+    assert (result.code, "partition 1 has no leader; nothing was changed" in result.err) == (4, True), result
     assert live.statuses() == {"SCHEDULED": 4}
+
+
+async def test_a_job_that_ends_while_its_progress_is_stored_does_not_run_again(live, monkeypatch):
+    runs, is_reporting = [], asyncio.Event()
+    submit, storing = store.submit_commands, []
+
+    async def work(self):
+        runs.append(self)
+        self._problems[0] = "something to report"
+        await is_reporting.wait()
+        return JobState.FAILED, "the reason"
+
+    async def submit_and_end_the_work(processor, commands, **options):
+        """End the work during the first report, which is applied even if its sender no longer waits."""
+        if runs and not storing:
+            is_reporting.set()
+            storing.append(asyncio.create_task(submit(processor, commands, **options)))
+            return await asyncio.shield(storing[0])
+        return await submit(processor, commands, **options)
+
+    monkeypatch.setattr(runner.JobRunner, "_work", work)
+    monkeypatch.setattr(store, "submit_commands", submit_and_end_the_work)
+    job = await live.run_job(**KILL_ORDERS)
+    assert (job["problem"], len(runs)) == ("the reason", 1)
 
 
 async def test_a_job_and_all_its_rows_are_deleted_after_the_retention(tmp_path, monkeypatch):

@@ -91,8 +91,11 @@ class JobRunner:
             state, problem = await self._work()
             if state is not JobState.FAILED:  # A failed job has no open step, and may lack a partition.
                 await self._in_all_partitions(self._close)
+            await self._end(state, problem)
         finally:
-            reporter.cancel()
+            reporter.cancel()  # Not earlier: a report that is cut short is still applied, and the end would conflict.
+
+    async def _end(self, state: JobState, problem: str) -> None:
         now_ms = self._store.processor.clock_ms()
 
         def ended(job: Job) -> Job:
@@ -265,6 +268,8 @@ class JobRunner:
 
     async def _report(self) -> None:
         def reported(job: Job) -> Job:
+            if job.state.has_ended:
+                return job
             # After a change of leader, the stored counts are better than those of some partitions.
             is_complete = job.state is JobState.SELECTING or len(self._progress) == len(self._partitions)
             problem = next(iter(self._problems.values()), "")

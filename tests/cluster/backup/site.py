@@ -5,11 +5,12 @@ import itertools
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from click.testing import CliRunner
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.backup import archiver, snapshot_sources
+from holdfast_cluster.backup import archiver, node_backup, snapshot_sources
 from holdfast_cluster.backup.log_reader import format_time
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.config.loading import load
@@ -17,13 +18,15 @@ from holdfast_cluster.node.node import Node, clock_ms
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.pause import paused_since_ms
-from tests.waiting import until
+from tests.waiting import SECONDS_MAX, until
 
 
 class Site:
     def __init__(self, directory: Path, url: str = ""):
         self.directory = directory
         self.url = url or f"file://{directory}/backups"
+        self.last_upload_seconds = SECONDS_MAX
+        """How long a stop waits for its uploads and its record. A test whose backup fails to the end shortens it."""
         self._restores = itertools.count()
 
     @asynccontextmanager
@@ -34,6 +37,10 @@ class Site:
         try:
             yield node
         finally:
+            await self.stop(node)
+
+    async def stop(self, node):
+        with patch.object(node_backup, "LAST_UPLOAD_SECONDS", self.last_upload_seconds):
             await node.stop()
 
     async def run(self, *arguments):
@@ -61,7 +68,7 @@ def shorten_retries(monkeypatch):
     monkeypatch.setattr(archiver, "RETRY_SECONDS_MAX", 0.05)
     monkeypatch.setattr(archiver, "SNAPSHOT_RETRY_SECONDS_MAX", 0.05)
     monkeypatch.setattr(snapshot_sources, "PART_RETRY_SECONDS", (0.0,))
-    monkeypatch.setattr("holdfast_cluster.backup.node_backup.CLAIM_SECONDS", 0)
+    monkeypatch.setattr(node_backup, "CLAIM_SECONDS", 0)
 
 
 async def write(node, name, content=b"x"):
@@ -69,7 +76,7 @@ async def write(node, name, content=b"x"):
 
 
 async def flush(node):
-    """Wait for the backup, and return a time before any later write."""
+    """Wait for the backup, and return a time before any later write. The next flush or stop makes it restorable."""
     async with asyncio.timeout(60):
         while not (await node.backup_admin.flush()).complete:
             pass

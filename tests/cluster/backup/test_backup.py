@@ -137,6 +137,7 @@ async def test_an_outage_stops_no_writes_and_beyond_the_backlog_leaves_a_gap_tha
 
 async def test_a_full_disk_releases_the_entries_that_wait_for_the_store(site, monkeypatch):
     (site.directory / "backups").touch()  # No folder can be created there.
+    site.last_upload_seconds = 0
     async with site.node() as node:
         replica = node.log.group(0)
         await write(node, "first")
@@ -167,7 +168,7 @@ async def test_a_hung_store_delays_neither_writes_nor_the_stop(site, monkeypatch
         hanging.set()
         released.wait()
 
-    monkeypatch.setattr("holdfast_cluster.backup.node_backup.LAST_UPLOAD_SECONDS", 0.05)
+    site.last_upload_seconds = 0.05
     try:
         async with site.node() as node:
             await flush(node)
@@ -209,6 +210,7 @@ async def test_a_damaged_chunk_before_the_snapshot_does_not_affect_a_restore(sit
 
 
 async def test_verify_notices_a_missing_last_chunk(site):
+    site.last_upload_seconds = 0
     async with site.node() as node:
         await flush(node)
         await write(node, "first")

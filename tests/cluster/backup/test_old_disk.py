@@ -40,7 +40,8 @@ async def test_a_disk_from_before_the_restore_is_refused_and_an_empty_one_joins(
         for _ in range(2):  # The second start shows that the node has stored the generation.
             joined = await start("node-2", "empty", 2)
             try:
-                await until(lambda joined=joined: joined.log.group(0).commit_index)
+                # The node may drop its empty replica before the placement assigns the partition to it.
+                await until(lambda log=joined.log: 0 in log.hosted and log.group(0).commit_index)
             finally:
                 await joined.stop()
     finally:

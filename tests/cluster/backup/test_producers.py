@@ -40,7 +40,7 @@ class Cluster(Site):
                 processor.submit(SetPartitionPaused(False))
             yield node
         finally:
-            await node.stop()
+            await self.stop(node)
 
     async def restore_to(self, time):
         result = await self.restore("--until", time, "--set", "log.segment_size=1MiB")

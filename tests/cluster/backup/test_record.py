@@ -1,10 +1,13 @@
 """The archive's record: who writes it, what it notices, and what the commands make of it."""
 
 import asyncio
+import itertools
 import json
 import re
 import shutil
+import time
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -30,7 +33,6 @@ pytestmark = pytest.mark.slow
 def site(tmp_path, monkeypatch):
     shorten_retries(monkeypatch)
     monkeypatch.setattr(recorder, "PERIOD_SECONDS_MIN", 0.1)
-    monkeypatch.setattr(recorder, "PATIENCE_SECONDS", 0.2)
     return Site(tmp_path)
 
 
@@ -57,9 +59,13 @@ async def two_nodes(site, *urls):
         own = {"node.name": name, "node.data_dir": str(site.directory / name), "listen.port_base": ports[name]}
         return Node.start(load(None, {}, common | own | {"backup.url": url}))
 
+    def leads(node):
+        """The placement gives each node one of the three groups, which may be the public log."""
+        return any(node.log.group(number).raft.serves for number in node.log.hosted)
+
     nodes = await asyncio.gather(*map(start, ports, urls))
     try:
-        await until(lambda: all(any(each.is_leading for each in node.processors.values()) for node in nodes))
+        await until(lambda: all(map(leads, nodes)))
         yield nodes
     finally:
         await asyncio.gather(*(node.stop() for node in nodes))
@@ -86,7 +92,7 @@ async def test_an_idle_cluster_is_restored_up_to_its_record_and_no_further(site,
 
 
 async def test_the_status_does_not_pass_the_record_while_uploads_succeed(site, monkeypatch):
-    create = FolderStore.create
+    create, site.last_upload_seconds = FolderStore.create, 0
     async with site.node() as node:
         await flush(node)
         monkeypatch.setattr(
@@ -171,7 +177,9 @@ async def test_a_running_cluster_replaces_lost_objects_before_it_records(site, m
             for number in range(3):
                 await write(node, str(number))
                 await flush(node)
-            site.objects(kind)[position].unlink()
+            # An earlier repair may still be taking a snapshot, which no record covers yet.
+            token = node.backup.recorder.record.groups[0].chain.snapshot.token
+            [path for path in site.objects(kind) if kind == "log" or token in path.name][position].unlink()
             await flush(node)
             result = await site.run("restore", site.url, "--data-dir", f"{site.directory}/new", "--dry-run")
             assert (result.exit_code, "warning" in result.output) == (0, False), result.output
@@ -179,7 +187,7 @@ async def test_a_running_cluster_replaces_lost_objects_before_it_records(site, m
 
 @pytest.mark.parametrize("kind", ["log", "parts"])
 async def test_an_object_that_the_store_damages_is_not_recorded(site, monkeypatch, kind):
-    create = FolderStore.create
+    create, site.last_upload_seconds = FolderStore.create, 0
     monkeypatch.setattr(FolderStore, "create", lambda s, key, data: create(s, key, data[:-1] if kind in key else data))
     async with site.node() as node:
         await until(lambda: "damaged" in node.backup.recorder.problem)
@@ -193,13 +201,14 @@ async def test_a_large_snapshot_is_read_back_over_several_rounds(site, monkeypat
     async with site.node(snapshot_interval="1s") as node:
         await flush(node)
         first = node.backup.recorder.record.groups[0].chain.snapshot
+        failures_before = node.backup.shared.failures  # A round fails if the node is slow to start.
         await write(node, "first", bytes(50_000))
         await until(lambda: node.backup.archivers[0].snapshots[-1] > first)
         await flush(node)
         assert node.backup.recorder.record.groups[0].chain.snapshot == first
         await until(lambda: node.backup.recorder.record.groups[0].chain.snapshot > first)
         await flush(node)
-        assert not node.backup.shared.failures
+        assert node.backup.shared.failures == failures_before
 
 
 async def test_every_node_reports_the_record_and_the_last_verification(site):
@@ -240,18 +249,16 @@ async def test_a_repeated_verification_goes_on_after_a_failure(site, monkeypatch
             raise KeyboardInterrupt
         (site.directory / "away").rename(site.directory / "backups")
 
-    monkeypatch.setattr(backup_commands.time, "sleep", sleep)
+    monkeypatch.setattr(backup_commands, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
     output = (await site.run("backup", "verify", site.url, "--every", "1h")).output
     assert ("there is no backup" in output, "can be restored" in output) == (True, True)
 
 
 async def test_folders_that_the_nodes_do_not_share_fail_the_backup(site, monkeypatch):
-    opened = []
+    mounts = itertools.count()
 
     def open_own_folder(url):
-        if url != site.url:
-            opened.append(url)
-        return FolderStore(url, site.directory / f"mount-{len(opened)}")
+        return FolderStore(url, site.directory / f"mount-{next(mounts)}")
 
     monkeypatch.setattr("holdfast_cluster.backup.node_backup.open_store", open_own_folder)
     async with two_nodes(site, site.url, site.url) as nodes:

@@ -89,6 +89,8 @@ async def test_a_damaged_chunk_of_a_public_log_fails_the_backup_until_it_is_dele
         damaged.write_bytes(b"damaged")
         assert (await site.run("backup", "verify", site.url)).exit_code == 1
         response = await node.backup_admin.flush()
+        while not (response.complete or response.status.problem):  # The request ended before its round.
+            response = await node.backup_admin.flush()
         assert (response.complete, damaged.name in response.status.problem) == (False, True)
         damaged.unlink()
         await flush(node)

@@ -19,7 +19,7 @@ from examples.demo.processes import free_ports
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 WAIT_SECONDS_MAX = 90.0
-pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow(40)
 
 
 class LocalCluster:

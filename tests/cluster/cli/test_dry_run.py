@@ -41,8 +41,8 @@ def test_every_mutating_command_has_a_dry_run() -> None:
 def held(real: RealNode, key: str) -> str:
     """Return the awakeable of a handler that holds ``desk/key``."""
     real.done("send", f"desk/{key}/wait", '"x"')
-    state = eventually(lambda: real.json("state", "get", "desk", key)["state"], "the handler waits")
-    return str(state["awakeable"])
+    eventually(lambda: "steps" in real.json("state", "get", "desk", key)["state"], "the handler waits")
+    return str(real.json("state", "get", "desk", key)["state"]["awakeable"])
 
 
 def snapshot(real: RealNode, key: str) -> list[object]:

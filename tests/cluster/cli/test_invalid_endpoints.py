@@ -27,15 +27,21 @@ def endpoint_responding_with(response: bytes) -> Iterator[str]:
         server.stop(None).wait()
 
 
+def registered(real: RealNode) -> list[object]:
+    """Return the deployments and services without their health, which changes for the apps of earlier tests."""
+    deployments = [each | {"endpoint": None} for each in real.json("deployments", "list")["deployments"]]
+    return [*deployments, *(each | {"troubles": None} for each in real.json("services", "list")["services"])]
+
+
 @pytest.mark.parametrize("is_decodable", [True, False])
 def test_an_invalid_manifest_is_refused_with_the_reason(real: RealNode, is_decodable: bool) -> None:
     response = manifest()
     response.services[0].name = "1st"
-    before = real.json("deployments", "list"), real.json("services", "list")
+    before = registered(real)
     with endpoint_responding_with(response.SerializeToString() if is_decodable else b"\xff\xff\xff") as address:
         result = real.cli("deployments", "register", address)
     assert result.code == 1, result
     assert (
         "service name '1st' does not match" if is_decodable else "3 bytes that are not a DiscoverResponse"
     ) in result.err
-    assert (real.json("deployments", "list"), real.json("services", "list")) == before
+    assert registered(real) == before

@@ -75,7 +75,7 @@ async def test_a_retried_record_blocks_later_ones_and_is_logged_once(
 
     await run_feed(node, retry_until_accepted, range(5), 5)
     assert node.offsets == [0, 1, 2, 3, 4]
-    blocked, recovered = caplog.messages
+    blocked, recovered = (record.getMessage() for record in caplog.records if record.name == feeds.logger.name)
     assert blocked.startswith("orders[0] is blocked: record at offset 2")
     assert blocked.endswith("not like this")
     assert "progress" in recovered

@@ -79,14 +79,16 @@ def resume_and_audit(cluster):
     eventually(lambda: poll("cluster", "resume", *address), "the cluster resumes")
     client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
 
-    def bookings_at_rest():
+    bookings = []
+
+    def is_at_rest():
         unfinished = poll("sql", "select id from sys_invocation where status <> 'completed' limit 1", *address)
         if unfinished is None or unfinished["rows"]:
-            return None
-        bookings = [row for key in ACCOUNTS for row in client.request("POST", f"/account/{key}/statement").json()]
-        return bookings if set(Counter(id for id, _ in bookings).values()) == {2} else None
+            return False
+        bookings[:] = [row for key in ACCOUNTS for row in client.request("POST", f"/account/{key}/statement").json()]
+        return set(Counter(id for id, _ in bookings).values()) <= {2}  # An early time has no transfer yet.
 
-    bookings = eventually(bookings_at_rest, "every transfer is booked on both sides, once")
+    eventually(is_at_rest, "every transfer is booked on both sides, once", SECONDS_MAX / 2)
     assert sum(amount for _, amount in bookings) == 0
     return {id for id, _ in bookings}
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -120,10 +121,12 @@ def kill_by_filter(cluster: Cluster, number: int) -> None:
 
 
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
+    """Return no counts if the query fails, as it may while leaderships return to the node that was upgraded last."""
     query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
     command = [SCRIPT, "sql", "--json", "--address", cluster.grpc[0], query]
-    rows = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
-    return {row["service_key"]: int(row["value_utf8"]) for row in rows["rows"]}
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False, timeout=60)
+    rows = [] if done.returncode else json.loads(done.stdout)["rows"]
+    return {row["service_key"]: int(row["value_utf8"]) for row in rows}
 
 
 def check_replicas(cluster: Cluster) -> None:
@@ -167,7 +170,7 @@ def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path:
         for load in loads.values():
             load.finish()
         for name, load in loads.items():
-            load.check_tally(stored_tally(cluster, name))
+            load.check_tally(partial(stored_tally, cluster, name))
         check_replicas(cluster)
 
 

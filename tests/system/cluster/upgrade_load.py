@@ -12,8 +12,10 @@ from datetime import datetime
 from typing import Any
 
 from examples.demo.client import Client
+from tests.waiting import eventually
 
-SECONDS_MAX = 400.0
+SECONDS_MAX = 800.0
+"""An upgrade under load takes half a minute on an idle machine, and four on a busy one."""
 PAUSE_SECONDS = 0.2
 """Pause of a client between two operations, which leaves the CPU to the nodes that are starting."""
 PARKED = 8
@@ -78,11 +80,16 @@ class Load:
         for key, result in self._orders.items():
             assert self._request("GET", f"/restate/workflow/{self._app}order/{key}/attach") == result
 
-    def check_tally(self, tally: dict[str, int]) -> None:
+    def check_tally(self, read_tally: Callable[[], dict[str, int]]) -> None:
         """Compare the stored counts with the results that the clients received."""
-        due = sorted(datetime.fromisoformat(key[4:]).timestamp() for key in tally if key.startswith("due "))
-        assert len(due) > 1
-        assert {later - earlier for earlier, later in itertools.pairwise(due)} == {1}, "the schedule missed a run"
+
+        def tally_without_gaps() -> dict[str, int]:
+            """The schedule goes on, and counts its runs in different partitions, so one may overtake another."""
+            tally = read_tally()
+            due = sorted(datetime.fromisoformat(key[4:]).timestamp() for key in tally if key.startswith("due "))
+            return tally if {later - earlier for earlier, later in itertools.pairwise(due)} == {1} else {}
+
+        tally = eventually(tally_without_gaps, "the schedule has missed no run", SECONDS_MAX / 4)
         assert tally.pop("unkeyed") >= self._unkeyed_results[-1]
         runs = {key: 1 for key in tally if key.startswith("due ")}
         assert tally == {**self._expected, **runs, "hot": len(self._hot_results)}

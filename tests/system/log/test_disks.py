@@ -77,7 +77,10 @@ async def test_the_cluster_tolerates_a_full_disk_on_one_node_and_recovers(small_
                     for number in range(60):
                         await filler.append(b"filler %d " % number + bytes(50_000))
                 await workload.progress(100)
-                assert "the disk of the log is full" in cluster.nodes[0].log.read_text()
+                output = cluster.nodes[0].log  # The other two nodes may have acknowledged all this without it.
+                await asyncio.to_thread(
+                    eventually, lambda: "the disk of the log is full" in output.read_text(), "the node says so"
+                )
             await workload.progress(100)
         for node in cluster.nodes:
             node.check_alive()

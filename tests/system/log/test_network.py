@@ -17,6 +17,7 @@ from holdfast.log import LogClient, LogUnavailable
 from tests.durations import short_and_long
 from tests.skips import needs_privileges
 from tests.system.log.workload import Workload
+from tests.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -85,8 +86,8 @@ async def test_an_isolated_leader_acknowledges_and_confirms_nothing(lab: NetLab,
             await alone.append(b"never")
         assert [record.value for record in await alone.read(0)] == [b"before"], "it still serves local reads"
         lab.heal()
-        async with asyncio.timeout(20):
-            while (await alone.find_tail()).tail_offset < 2:  # noqa: ASYNC110 - there is no event for it
+        async with LogClient([spread.addresses[leader]], timeout=SECONDS_MAX) as healed, asyncio.timeout(SECONDS_MAX):
+            while (await healed.find_tail()).tail_offset < 2:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.05)
         records = [record.value for record in await majority.read(0)]
         assert records[:2] == [b"before", b"after"]

@@ -132,8 +132,9 @@ def test_stored_subscriptions_apply_each_policy_for_refused_records(running: Sit
         eventually(lambda: sorted(call_line("a/items")) == [1, 1, 1, 4, 4], "one waits before the last", SECONDS_MAX)
         address = re.search(r"http://(\S+)/metrics", source.log.read_text())
         assert address is not None
-        page = Client([address[1]], time.monotonic() + SECONDS_MAX).request("GET", "/metrics").body.decode()
-        assert 'holdfast_source_waits{source="kafka://main/mixed"} 1.0' in page
+        metrics = Client([address[1]], time.monotonic() + SECONDS_MAX)
+        waiting = b'holdfast_source_waits{source="kafka://main/mixed"} 1.0'
+        eventually(lambda: waiting in metrics.request("GET", "/metrics").body, "the metrics show it", SECONDS_MAX)
         admin("DELETE", f"/subscriptions/{waits}")
         eventually(lambda: "stopped reading" in source.log.read_text(), "it is not read", SECONDS_MAX)
     finally:

@@ -277,3 +277,11 @@ async def test_a_deadline_is_refused_while_an_older_node_could_lead(monkeypatch)
         with pytest.raises(IngressError, match="old runs an earlier release"):
             await engine.send(ship, deadline=60)
         await engine.send(ship, headers={"x-holdfast-priority": "high"})
+
+
+async def test_a_clients_deadline_at_a_point_in_time_is_on_the_engines_clock() -> None:
+    async with Engine(SERVICES) as engine:
+        await engine.advance("9d")
+        deadline = engine.now + timedelta(minutes=5)
+        handle = await engine.send(ship, deadline=deadline)
+        assert (await handle.status()).deadline_at == deadline

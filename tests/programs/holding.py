@@ -107,6 +107,9 @@ class World:
             case ["call", choice, body]:
                 arguments = {"tenant": ctx.headers[TENANT], "program": body, "claims": claims, "then": None}
                 await ctx.options(cancel_abandoned=choice % 2 == 0).call_by_name("holding", "play", arguments)
+            case ["delegate", program, then]:
+                arguments = {"tenant": ctx.headers[TENANT], "program": program, "claims": [], "then": then}
+                await ctx.call_by_name("holding", "play", arguments)
             case ["catch", _, body]:
                 try:
                     await self._run(ctx, body, claims)
@@ -177,6 +180,7 @@ async def _run(seed: int, kind: type[Rig]) -> tuple[list[str], Counter[str]]:
 
 async def _play(rng: Random, rig: Rig, world: World) -> tuple[list[str], Counter[str]]:
     met: Counter[str] = Counter()
+    delegating: list[str] = []
     await rig.deploy([world.service()], take_over=False)
     actions = rng.choices(("cancel", "cancel", "kill", "kill", "deploy", "app", "node", "shrink"), k=ACTIONS)
     timeline = [(rng.uniform(0, SECONDS / 2), "send") for _ in range(PROGRAMS)]
@@ -190,13 +194,16 @@ async def _play(rng: Random, rig: Rig, world: World) -> tuple[list[str], Counter
                 then, tenant = draw(rng) if rng.random() < 0.3 else None, f"t{rng.randrange(100)}"
                 program = draw(rng) if then is None else draw(rng, 2, first_limit=1)
                 met["checkpoint"] += then is not None
+                if is_delegated := rng.random() < 0.4:  # A call by name runs it, and gets the passed header.
+                    program, then = ["delegate", program, then], None
                 client = rig.client.options(headers={TENANT: tenant}, deadline=rng.choice((15, 10_000, 10_000)))
-                await client.send_by_name(
+                sent = await client.send_by_name(
                     "holding", "play", {"tenant": tenant, "program": program, "claims": [], "then": then}
                 )
+                delegating += [sent.id] * is_delegated
             case "cancel" if holders:
                 with suppress(IngressError):  # It has just ended.
-                    await rig.client.cancel(rng.choice(holders))
+                    await rig.client.cancel(rng.choice(holders + delegating))
             case "kill" if holders:
                 await rig.kill(rng.choice(holders))
             case "deploy":

@@ -1,7 +1,8 @@
 """Random events, subscribers and waits, on a simulated node with several partitions.
 
-Meanwhile readers are cancelled and killed and take checkpoints, the app is killed and deployed again with its
-subscriber renamed, and the node is killed. With `DividingRig`, it comes back from a restore with more partitions.
+Meanwhile readers and subscribers are cancelled and take checkpoints, readers are killed, the app is killed and deployed
+again with its subscriber renamed, and the node is killed. With `DividingRig`, it comes back from a restore with more
+partitions.
 
 The model: a reader gets exactly the events of its key that were published after it was accepted, in one order.
 """
@@ -30,6 +31,8 @@ from tests.programs.repartition.rig import DividingRig, rows_of
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 ACTIONS = {"publish": 14, "read": 5, "stop": 2, "cancel": 1, "kill": 1, "app": 1, "deploy": 1, "node": 2}
 LENGTH, KEYS, END, QUIET_SECONDS = 40, "abc", -1, 100
+CONTINUED = 1_000
+"""No event has a number this high. A subscriber adds it to its input at a checkpoint."""
 numbered, stop, go = Event("numbered", int), Event("stop"), Event("go")
 
 
@@ -54,6 +57,7 @@ class World:
     published: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
     readers: list[Reader] = field(default_factory=list)
     handled: dict[str, int] = field(default_factory=dict)  # By the id of a subscriber's invocation.
+    dropped: dict[str, int] = field(default_factory=dict)  # The invocations of the subscriber that were cancelled.
     undone: set[int] = field(default_factory=set)
 
     async def note(self, invocation: str, number: int) -> None:
@@ -83,7 +87,10 @@ class App:
 
         @jobs.handler(on=numbered, name=f"note{version}")
         async def note(ctx: Context, number: int) -> None:
-            await ctx.run(world.note, ctx.id, number)
+            await ctx.sleep(number % 4)
+            if number % 3 == 1 and number < CONTINUED:
+                await ctx.checkpoint(number + CONTINUED)
+            await ctx.run(world.note, ctx.id, number if number < CONTINUED else number - CONTINUED)
 
         @ledger.handler(on=numbered)
         async def append(ctx: ObjectContext, number: int) -> None:
@@ -132,7 +139,7 @@ async def play(seed: int, kind: type[Rig]) -> World:
         inactivity_seconds=rng.choice((0, 60)), scope_at_once=1, versions=(), schedules=(), timeline=(),
     )  # fmt: skip
     rig = kind(asyncio.get_running_loop(), scenario, rng.choice((None, Reversing())))
-    client, app, numbers = rig.client, App(world, 0), iter(range(1_000))
+    client, app, numbers = rig.client, App(world, 0), iter(range(CONTINUED))
 
     async def publish(key: str, values: list[int]) -> None:
         world.published[key] += values
@@ -143,6 +150,11 @@ async def play(seed: int, kind: type[Rig]) -> World:
             handlers = (await client.publish(numbered[key], value, idempotency_key=str(value))).handlers
             assert len({each.id for each in rig.invocations()}.intersection(handlers.values())) == 2, "both exist"
             assert (await client.publish(numbered[key], value, idempotency_key=str(value))).handlers == handlers
+            if value % 4 == 2 and rng.random() < 0.5:  # Its subscriber sleeps for two seconds.
+                [noting] = [id for name, id in handlers.items() if "note" in name]
+                await asyncio.sleep(rng.choice((0, 0.01)))
+                await client.cancel(noting)
+                world.dropped[noting] = value
 
     async def end(reader: Reader, how: str) -> None:
         reader.ending = how
@@ -196,7 +208,9 @@ async def play(seed: int, kind: type[Rig]) -> World:
 
 
 def check(world: World) -> None:
-    assert Counter(world.handled.values()) == Counter(each for found in world.published.values() for each in found)
+    assert not world.handled.keys() & world.dropped.keys(), "a cancelled subscriber stops"
+    called = Counter([*world.handled.values(), *world.dropped.values()])
+    assert called == Counter(each for found in world.published.values() for each in found)
     for number, reader in enumerate(world.readers):
         assert reader.outcome == (409 if reader.ending else world.published[reader.key][reader.first :]), number
         assert reader.ending != "stop" or number in world.undone, f"the second event has interrupted reader {number}"

@@ -1,7 +1,7 @@
 """Random calls to debounced, batched and self-cancelling handlers, on a simulated node with several partitions.
 
-Meanwhile calls are cancelled and killed, runs take checkpoints, the app is killed and deployed again, and the node is
-killed. With `DividingRig`, it comes back from a restore with more partitions.
+Meanwhile calls are cancelled and killed, runs and senders take checkpoints, the app is killed and deployed again, and
+the node is killed. With `DividingRig`, it comes back from a restore with more partitions.
 """
 
 from __future__ import annotations
@@ -82,9 +82,12 @@ class App:
 
         async def untyped(ctx: Any, value: Any) -> Any: ...
 
-        async def burst(ctx: Context, numbers: list[int]) -> list[str]:
-            sent = [self.send(ctx, world.calls[number], number) for number in numbers]
-            return [await each.invocation_id for each in sent]
+        async def burst(ctx: Context, numbers: list[int], ids: list[str]) -> list[str]:
+            """The run of a batch can't take a checkpoint, but the sender of its items can, between two of them."""
+            count = 2 if numbers[0] % 2 else len(numbers)
+            sent = [self.send(ctx, world.calls[number], number) for number in numbers[:count]]
+            ids = ids + [await each.invocation_id for each in sent]
+            return await ctx.checkpoint(numbers[count:], ids) if numbers[count:] else ids
 
         jobs, objects = Service("jobs"), VirtualObject("objects")
         self.services, self.burst = [jobs, objects], jobs.handler(burst)
@@ -121,7 +124,7 @@ async def play(seed: int, kind: type[Rig]) -> World:
         if rng.random() < 0.5:
             ids = [(await app.send(rig.client, call, number)).id for number, call in enumerate(calls, first)]
         else:
-            ids = await rig.client.call(app.burst, list(range(first, len(world.calls))))
+            ids = await rig.client.call(app.burst, list(range(first, len(world.calls))), [])
         for call, id in zip(calls, ids, strict=True):
             call.id = id
 

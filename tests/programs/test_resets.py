@@ -1,7 +1,8 @@
-"""Random orders fail, are cancelled, killed and paused, and are reset until they succeed.
+"""Random orders fail, are cancelled, killed and paused, and are resumed, reset or run anew until they succeed.
 
-Meanwhile the app crashes and is deployed again, and the node is lost and restored with more partitions. Whatever the
-reset points were, each item of an order must end up paid exactly once, at a bank that ignores repeated references.
+An operator does that through the client, and lists them. Meanwhile the app crashes and is deployed again, and the node
+is killed. With `DividingRig`, it comes back from a restore with more partitions. Whatever the reset points were, each
+item of an order must end up paid exactly once, at a bank that ignores repeated references.
 """
 
 from __future__ import annotations
@@ -11,26 +12,23 @@ import logging
 import os
 import re
 from collections import Counter
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 from uuid import UUID
 
 import pytest
 
-from holdfast import Context, Service, TerminalError, Workflow, WorkflowContext, saga
-from holdfast_cluster.admin.invocations import resetting
-from holdfast_cluster.routing.admin_error import AdminError
+from holdfast import Context, IngressError, InvocationInfo, Service, TerminalError, Workflow, WorkflowContext, saga
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Cancel
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 from tests.durations import short_and_long
 from tests.programs.pairs import scenario as s
-from tests.programs.pairs.rig import reproducible
+from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
 from tests.programs.repartition.rig import DividingRig, rows_of
 
@@ -39,6 +37,8 @@ ORDERS, DISTURBED_ROUNDS, ROUNDS_MAX = 6, 25, 90
 _HARMLESS = r"(((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own|an awakeable keeps)[^;]*"
 MAY_BE_REPEATED = re.compile(rf"unsafe: {_HARMLESS}(; and {_HARMLESS})?$")
 """A refusal whose only doubts are about steps that do no harm when they run again, or answers that pay for nothing."""
+ACTIONS = ("status", "list", "cancel", "kill", "pause", "resume", "reset", "rerun")
+CONDITIONS = ("cancellation", "checkpoint", "redeployment", "lost node", "restore")
 Program = list[list[Any]]
 
 
@@ -132,6 +132,9 @@ class Generator:
         self._count = 0
         self.charges: list[str] = []
 
+    def stages(self) -> list[Program]:
+        return [self.program(2) for _ in range(self._rng.randint(1, 2))]
+
     def program(self, depth: int, names: tuple[str, ...] = ()) -> Program:
         names = names or ("charge", "charge", "ship", "sleep", "ask", *(("saga", "call", "together") if depth else ()))
         return [self._command(self._rng.choice(names), depth) for _ in range(self._rng.randint(1, 4))]
@@ -152,91 +155,186 @@ class Generator:
         return [name, item]
 
 
+@dataclass
+class Order:
+    run: Any  # The workflow's handler, with its key.
+    id: str
+    stages: list[Program]
+    earlier_runs: int = 0
+    met: set[str] = field(default_factory=set)
+    """The `CONDITIONS` that it has been through."""
+    refusal: str = ""
+    """Why the last reset from the default step was refused."""
+    is_forced: bool = False
+    """Whether it could only go on with force, after a warning that it may pay twice."""
+
+
 class Operator:
-    def __init__(self, rig: DividingRig, rng: Random, outcomes: Counter[str]) -> None:
-        self._rig, self._rng, self._outcomes = rig, rng, outcomes
-        self.refusals: dict[str, str] = {}
-        self.forced: set[str] = set()
-        """The orders that could only go on with force, after a warning that they may pay twice."""
+    """Acts through the client. ``outcomes`` counts each action with each condition that its order has been through."""
+
+    def __init__(self, rig: Rig, rng: Random, outcomes: Counter[str]) -> None:
+        self._rig, self._client, self._rng, self._outcomes = rig, rig.client, rng, outcomes
+        self._token: str | None = None
+        self._listed: list[str] = []
+        self._renewed: set[str] = set()  # The orders that were reset or run anew during the current listing.
+        self.generator = Generator(rng)
+        self.orders: list[Order] = []
+        self.abandoned: list[Order] = []
+        """The failed runs that a new run has replaced."""
 
     def row(self, id: str) -> Invocation:
         raw_id, processors = decode_invocation_id(id), self._rig._node.processors
         return processors[partition_of_id(raw_id, len(processors))].invocation(raw_id)
 
-    async def reset(self, id: str, may_choose: bool, force: bool = False) -> None:
-        rig, row = self._rig, self.row(id)
-        if row.failure is not None and MAY_BE_REPEATED.search(row.failure.message):  # A callee is never forced.
-            callee = re.findall(r"(inv_\w+) was not reset", row.failure.message)[-1]
-            if self.row(callee).failure is not None:
-                await self.reset(callee, may_choose=False, force=True)
-        entry = self._rng.randint(1, row.journal_length) if may_choose and self._rng.random() < 0.5 else ""
-        refusal = "" if entry else self.refusals.pop(id, "")
-        if "got further" in refusal:
-            self.forced.add(id)
-        force = force or "got further" in refusal or bool(MAY_BE_REPEATED.search(refusal))
-        request = admin_pb2.ResetInvocationRequest(id=id, from_step=str(entry), force=force)
-        processor = rig._node.processors[partition_of_id(row.id, len(rig._node.processors))]
+    def _count(self, action: str, order: Order) -> None:
+        row = self.row(order.id)
+        order.met.update(["checkpoint"] * bool(row.checkpoints), ["cancellation"] * bool(row.cancelled_ms))
+        self._outcomes.update(f"{action} and {condition}" for condition in order.met)
+
+    async def place(self, run: Any) -> None:
+        stages = self.generator.stages()
+        self.orders.append(Order(run, (await self._client.send(run, stages)).id, stages))
+
+    async def status(self, order: Order) -> InvocationInfo:
+        self._count("status", order)
+        info = await self._client.status(self._rng.choice((order.id, order.run)))
+        assert (info.id, len(info.earlier_runs)) == (order.id, order.earlier_runs)
+        return info
+
+    async def list_a_page(self) -> None:
+        """Continue a listing, whose pages are far enough apart for anything to happen between them."""
+        if self._token is None:
+            self._listed, self._renewed = [], set()
+        page = await self._client.invocations_page(service="orders", size=2, token=self._token)
+        self._listed += [each.id for each in page.invocations]
+        self._token = page.next_token
+        for order in self.orders:
+            if order.id in self._listed[-len(page.invocations) :]:
+                self._count("list", order)
+        if self._token is None:
+            ids = {order.id for order in self.orders}
+            assert len(set(self._listed)) == len(self._listed), "none is repeated"
+            assert ids - self._renewed <= set(self._listed) <= ids, "none is skipped, and no earlier run is listed"
+
+    async def rerun(self, order: Order) -> None:
+        """Two callers ask for a new run at once. It has new items, which are paid only if its references are new."""
+        self._count("rerun", order)
+        self.abandoned.append(replace(order))
+        order.stages, order.earlier_runs, order.refusal, order.is_forced = self.generator.stages(), 1, "", False
+        self._renewed.add(order.id)
+        await asyncio.gather(*(self._client.send(order.run, order.stages, rerun_failed=True) for _ in range(2)))
+
+    async def resume(self, order: Order) -> None:
+        self._count("resume", order)
+        await self._client.resume(order.run, on=self._rng.choice(("keep", "latest")))
+        assert self.row(order.id).status is not Status.PAUSED
+
+    async def reset(self, order: Order, may_choose: bool) -> None:
+        row = self.row(order.id)
+        await self._reset_callees(row)
+        entry = self._rng.randint(1, row.journal_length) if may_choose and self._rng.random() < 0.5 else None
+        refusal = "" if entry else order.refusal
+        order.is_forced |= "got further" in refusal
+        force = "got further" in refusal or bool(MAY_BE_REPEATED.search(refusal))
+        self._count("reset", order)
         try:
-            done = await rig._in_node(lambda: resetting.reset(processor, rig._node._catalog, row, request))
-        except AdminError as refused:
-            if not entry:
-                self.refusals[id] = refused.message
+            done = await self._client.reset(order.run, from_step=entry, force=force)
+        except IngressError as refused:
+            if refused.code not in (400, 409):
+                raise
+            order.refusal = order.refusal if entry else refused.message
             self._outcomes["refused"] += 1
         else:
+            order.refusal, order.earlier_runs = "", order.earlier_runs + 1
+            self._renewed.add(order.id)
             self._outcomes.update([row.status.name, *["renewed"] * done.new_references])
             self._outcomes["after a checkpoint"] += row.checkpoints > 0
 
-    async def disturb(self, id: str) -> None:
-        match self._rng.randrange(9):
-            case 0 | 1:
-                await self._rig.kill(id)
-            case 2 | 3 if not self.row(id).cancelled_ms:
-                await self._rig._submit(Cancel, id)
-            case 4 | 5:
-                await self._rig.pause(id, True)
-            case 6:
-                self._rig.kill_app()
-            case 7:
-                await self._rig.restart_node(self._rng.choice((0, 2)))
-            case 8 if len(self._rig._node._catalog.deployments) < 4:
-                await self._rig.deploy(services()[0], take_over=False)
+    async def _reset_callees(self, row: Invocation) -> None:
+        """A reset never forces a callee, so that is done here."""
+        if row.failure is not None and MAY_BE_REPEATED.search(row.failure.message):
+            callee = re.findall(r"(inv_\w+) was not reset", row.failure.message)[-1]
+            if self.row(callee).failure is not None:
+                await self._reset_callees(self.row(callee))
+                with unless_refused():
+                    await self._client.reset(callee, force=True)
+
+    async def disturb(self, unfinished: list[Order]) -> None:
+        rig, order, partitions = self._rig, self._rng.choice(unfinished), len(self._rig._node.processors)
+        action = self._rng.choice((*2 * ("kill", "cancel", "pause", "node"), "app", "deploy"))
+        if action == "app":
+            rig.kill_app()
+        elif action == "node":
+            await rig.restart_node(self._rng.choice((0, 2)))
+            for each in unfinished:
+                each.met.add("lost node" if partitions == len(rig._node.processors) else "restore")
+        elif action == "deploy" and len(rig._node._catalog.deployments) < 4:
+            await rig.deploy(services()[0], take_over=False)
+            for each in unfinished:
+                each.met.add("redeployment")
+        elif action in ("kill", "pause") or (action == "cancel" and not self.row(order.id).cancelled_ms):
+            with unless_refused():  # It has ended meanwhile.
+                await getattr(self._client, action)(order.run)
+                self._count(action, order)
+                row = self.row(order.id)
+                assert action != "kill" or row.failure is not None
+                assert action != "cancel" or row.cancelled_ms or row.status is Status.COMPLETED
 
 
-async def play(rig: DividingRig, rng: Random, outcomes: Counter[str]) -> None:
+@contextmanager
+def unless_refused() -> Iterator[None]:
+    try:
+        yield
+    except IngressError as error:
+        if error.code != 409:
+            raise
+
+
+async def play(rig: Rig, rng: Random, outcomes: Counter[str]) -> None:
     served, place = services()
     await rig.deploy(served, take_over=False)
-    generator, operator = Generator(rng), Operator(rig, rng, outcomes)
-    orders = [[generator.program(2) for _ in range(rng.randint(1, 2))] for _ in range(ORDERS)]
-    handles = [await rig.client.send(place[f"o{number}"], stages) for number, stages in enumerate(orders)]
+    operator = Operator(rig, rng, outcomes)
+    for number in range(ORDERS):
+        await operator.place(place[f"o{number}"])
     for round in range(ROUNDS_MAX):
         await asyncio.sleep(rng.uniform(0, 2))
         is_disturbed, unfinished = round < DISTURBED_ROUNDS, []
-        for id in (handle.id for handle in handles):
-            row = operator.row(id)
-            if row.failure is not None or row.status is Status.PAUSED:
-                world.broken -= {each for each in world.broken if row.failure and each in row.failure.message}
-                await operator.reset(id, may_choose=is_disturbed)
-            if row.failure is not None or row.status is not Status.COMPLETED:
-                unfinished.append(id)
+        await operator.list_a_page()
+        for order in operator.orders:
+            info = await operator.status(order)
+            if info.error is not None:
+                world.broken -= {each for each in world.broken if each in info.error.message}
+            if info.status == "failed" and is_disturbed and rng.random() < 0.15:
+                await operator.rerun(order)
+            elif info.status == "paused" and rng.random() < 0.5:
+                await operator.resume(order)
+            elif info.status in ("failed", "paused"):
+                await operator.reset(order, may_choose=is_disturbed)
+            if info.status != "succeeded":
+                unfinished.append(order)
         if not unfinished:
             break
         for item, awakeable in list(world.mailed.items()):
             with suppress(TerminalError):
                 await rig.client.resolve_awakeable(awakeable, item)
         if is_disturbed:
-            await operator.disturb(rng.choice(unfinished))
-    stuck = [(operator.row(id).status.name, operator.row(id).failure, operator.refusals.get(id)) for id in unfinished]
-    assert not stuck, "\n".join(map(str, stuck))
-    paid, forced = (
-        Counter(world.paid.values()),
-        [orders[n] for n, each in enumerate(handles) if each.id in operator.forced],
-    )
-    assert set(paid) == set(generator.charges)
-    assert all(count == 1 or item in str(forced) for item, count in paid.items())
-    assert [await handle.result() for handle in handles] == [sum(map(len, stages)) for stages in orders]
+            await operator.disturb(unfinished)
+    assert not unfinished, "\n".join(f"{operator.row(each.id)} {each.refusal}" for each in unfinished)
+    for order in operator.orders:  # A run that has succeeded is not replaced.
+        handle = await rig.client.send(order.run, [[]], rerun_failed=True)
+        assert await handle.result() == sum(map(len, order.stages))
     await asyncio.sleep(30)
+    check_payments(operator)
     for processor in rig._node.processors.values():
         assert all(row.status is Status.COMPLETED for *_, row in rows_of(processor.storage, t.INVOCATIONS))
+
+
+def check_payments(operator: Operator) -> None:
+    paid = Counter(world.paid.values())
+    for item in operator.generator.charges:
+        [order] = [each for each in (*operator.orders, *operator.abandoned) if item in str(each.stages)]
+        assert paid[item] <= 1 or order.is_forced, f"{item} is paid twice"
+        assert paid[item] or order in operator.abandoned, f"{item} is not paid"
 
 
 async def run_seed(seed: int, outcomes: Counter[str]) -> None:
@@ -245,7 +343,8 @@ async def run_seed(seed: int, outcomes: Counter[str]) -> None:
         seed=seed, partitions=rng.randint(1, 3), sync_seconds=0.001, has_codec=seed % 2 == 0,
         inactivity_seconds=rng.choice((0, 60)), scope_at_once=1, versions=(), schedules=(), timeline=(),
     )  # fmt: skip
-    rig = DividingRig(asyncio.get_running_loop(), scenario, Cipher() if scenario.has_codec else None)
+    kind = Rig if seed % 4 > 1 else DividingRig
+    rig = kind(asyncio.get_running_loop(), scenario, Cipher() if scenario.has_codec else None)
     playing = asyncio.ensure_future(play(rig, rng, outcomes))
     try:
         done, _ = await asyncio.wait((playing, rig.failure), return_when=asyncio.FIRST_COMPLETED)
@@ -257,7 +356,7 @@ async def run_seed(seed: int, outcomes: Counter[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_200)
-@short_and_long("seeds", 3, 60)
+@short_and_long("seeds", 4, 60)
 def test_each_item_is_paid_once_whatever_is_reset(seeds: int, caplog: pytest.LogCaptureFixture) -> None:
     global world
     caplog.set_level(logging.CRITICAL, "holdfast")
@@ -268,3 +367,5 @@ def test_each_item_is_paid_once_whatever_is_reset(seeds: int, caplog: pytest.Log
         with reproducible(seed, loop), asyncio.Runner(loop_factory=lambda loop=loop: loop) as runner:
             runner.run(run_seed(seed, outcomes))
     assert all(outcomes[each] for each in ("COMPLETED", "PAUSED", "renewed", "refused", "after a checkpoint")), outcomes
+    pairs = [f"{action} and {condition}" for action in ACTIONS for condition in CONDITIONS]
+    assert seeds < 60 or [each for each in pairs if not outcomes[each]] == []

@@ -28,6 +28,7 @@ from tests.sdk.testing.test_updates import Compressed
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "2"))
 ACTIONS, QUIET_SECONDS = 40, 400
 KEYS = "abc"
+"""The keys of most messages. A message for any other key is its first, and starts the run just before a fault."""
 SECRET = "secret-value"
 
 
@@ -56,6 +57,9 @@ class World:
     references: dict[int, set[str]] = field(default_factory=dict)
     """For each slow update, the references with which its step ran."""
     met: Counter[str] = field(default_factory=Counter)
+
+    def used_keys(self) -> list[str]:
+        return sorted({message.key for message in self.messages})
 
 
 def is_valid(number: int) -> bool:
@@ -134,11 +138,15 @@ class Director:
     async def play(self) -> None:
         rng, rig = self._rng, self.rig
         await rig.deploy(self._app.services, take_over=False)
-        for action in rng.choices(("send", "end", "app", "deploy", "node"), (20, 1, 2, 2, 2), k=ACTIONS):
+        for action in rng.choices(("send", "end", "app", "deploy", "node"), (20, 3, 2, 2, 2), k=ACTIONS):
             await asyncio.sleep(rng.choice((0, 0, 0.001, 0.002, 1, 3)))
             self.world.met[action] += 1
+            if action != "send" and rng.random() < 0.7:
+                key = f"new{len(self.world.messages)}"
+                await asyncio.gather(*(self._send(key) for _ in range(rng.randint(1, 3))))
+                await asyncio.sleep(rng.choice((0, 0.001, 0.002, 0.003)))
             if action == "send":
-                await asyncio.gather(*(self._send() for _ in range(rng.randint(1, 3))))
+                await asyncio.gather(*(self._send(rng.choice(KEYS)) for _ in range(rng.randint(1, 3))))
             elif action == "app":
                 rig.kill_app()
             elif action == "deploy":
@@ -147,24 +155,24 @@ class Director:
             elif action == "node":
                 await rig.restart_node(rng.choice((0.01, 5)))
             elif running := sorted(self.world.started - self.world.endings.keys()):
-                await self._end(rng.choice(running), rng.choice(("cancel", "kill", "close early")))
+                await self._end(rng.choice(running), rng.choice(("cancel", "cancel", "kill", "close early")))
         await asyncio.sleep(QUIET_SECONDS)
         await self._collect()
 
-    async def _send(self) -> None:
+    async def _send(self, key: str) -> None:
         rng, client, messages = self._rng, self.rig.client, self.world.messages
-        number, message = len(messages), Message(rng.choice(KEYS), rng.choice(("quick", "slow", "signal")))
+        number, message = len(messages), Message(key, rng.choice(("quick", "slow", "signal")))
         messages.append(message)
         if rng.random() < 0.4:
             message.id = (await client.send(self._app.relay, number, idempotency_key=str(number))).id
             return
-        target, key = self._app.target(message), str(number)
+        target, once = self._app.target(message), str(number)
         for _ in range(rng.randint(1, 2)):  # The client may repeat its request.
             try:
                 if message.kind == "signal":
-                    await client.signal(target, "numbers", number, idempotency_key=key)
+                    await client.signal(target, "numbers", number, idempotency_key=once)
                 else:
-                    message.id = (await client.options(idempotency_key=key).send(target, number, SECRET)).id
+                    message.id = (await client.options(idempotency_key=once).send(target, number, SECRET)).id
             except IngressError as error:
                 message.outcome = f"error {error.code}"
         self.world.started.add(message.key)
@@ -186,7 +194,7 @@ class Director:
                     message.outcome = await client.output(message.id)  # It raises IngressError for one that hangs.
             except TerminalError as error:
                 message.outcome = f"error {error.code}"
-        for key in {message.key for message in world.messages}:
+        for key in world.used_keys():
             if key not in world.endings:
                 await client.call(self._app.close[key])
             if world.endings.get(key) not in ("cancel", "kill"):
@@ -234,7 +242,7 @@ def check(world: World, key: str) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [Rig, DividingRig], ids=["restarted", "restored"])
-@short_and_long("seeds", 1, 40)
+@short_and_long("seeds", 2, 40)
 def test_the_answers_to_updates_agree_with_their_run(kind: type[Rig], seeds: int, caplog: Any) -> None:
     caplog.set_level(logging.CRITICAL, "holdfast")
     met = Counter[str]()
@@ -242,7 +250,7 @@ def test_the_answers_to_updates_agree_with_their_run(kind: type[Rig], seeds: int
         print(f"HOLDFAST_SEED={seed}")
         with asyncio.Runner(loop_factory=VirtualLoop) as runner, reproducible(seed, runner.get_loop()):
             world = runner.run(play(seed, kind))
-        for key in KEYS:
+        for key in world.used_keys():
             check(world, key)
         met += world.met + Counter(world.endings.values())
     assert seeds < 40 or met.keys() >= {"checkpoint", "cancel", "kill", "close early", "app", "deploy", "node"}

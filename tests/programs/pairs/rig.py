@@ -96,7 +96,7 @@ class Rig:
         self._loop = loop
         self._rng = Random(scenario.seed)
         self._scenario = scenario
-        self._clock = _Clock(loop)
+        self.clock = _Clock(loop)
         self._disk = SimulatedDisk()
         self._is_woken = False
         self._node_is_up = asyncio.Event()
@@ -104,7 +104,7 @@ class Rig:
         """Raises when the node or the app meets an internal error."""
         loop.set_exception_handler(lambda _, context: self._failed(context.get("exception") or Exception(context)))
         self.app = _App(
-            self._clock, self._wake, replays=scenario.inactivity_seconds == 0, crash_rate=0.0, dice=self._rng,
+            self.clock, self._wake, replays=scenario.inactivity_seconds == 0, crash_rate=0.0, dice=self._rng,
             resources=resources or {}, interceptors=(), codec=codec, on_failure=lambda *_: None,
         )  # fmt: skip
         self.threads = LockstepThreads(loop, self.app._threads[1])
@@ -121,9 +121,9 @@ class Rig:
     # ------------------------------------------------------------ node and app
 
     def _start_node(self) -> None:
-        self._node = _Node(self._clock, self._disk, self.app, self._failed, self._scenario, self._rng, self._tables)
+        self._node = _Node(self.clock, self._disk, self.app, self._failed, self._scenario, self._rng, self._tables)
         self.app.connect(self._node.process)
-        self._clock.scheduler.run_until(lambda: self.failure.done() or self._node.leads)
+        self.clock.scheduler.run_until(lambda: self.failure.done() or self._node.leads)
         if self.failure.done():
             self.failure.result()
         assert self._node.leads, "the node does not start"
@@ -141,7 +141,7 @@ class Rig:
 
     def _exchange(self) -> None:
         self._is_woken = False
-        self._clock.scheduler.run(0.0)
+        self.clock.scheduler.run(0.0)
         if self._node_is_up.is_set() and self.app.exchange():
             self._wake()
 

@@ -55,7 +55,7 @@ class DividingRig(Rig):
         parents = [each.storage for each in processors]
         self.divided[t.OUTBOX.name] += sum(len(rows_of(parent, t.OUTBOX)) for parent in parents)
         index = max(each.applied_index for each in processors) + 1
-        now_ms, factor = self._clock.now_ms(), partitions // len(parents)
+        now_ms, factor = self.clock.now_ms(), partitions // len(parents)
         with ThreadPoolExecutor(1) as pool, TemporaryDirectory() as directory:  # This thread's loop has virtual time.
             in_files = through_files(Path(directory), parents, partitions, index, now_ms)
             last_index, children = pool.submit(asyncio.run, in_files).result()

@@ -1,10 +1,10 @@
-"""Reads the JSON schemas by which nodes and workers compare the types of two versions."""
+"""Reads the JSON schemas by which nodes and workers compare the types of two versions, and check inputs."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
 
@@ -44,29 +44,44 @@ def has_shape(text: str, body: bytes) -> bool:
         is_parameter_list = "properties" in schema and "title" not in schema
         if is_parameter_list and any(name not in schema["properties"] for name in value):
             return False
-        return not body or _fits(schema, value, schema.get("$defs", {}))
+        return not body or not _misfit(schema, value, schema.get("$defs", {}), "$")
     except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
         return False
 
 
-def _fits(schema: Any, value: Any, definitions: Any) -> bool:
+def misfit_of(text: str, body: bytes) -> str | None:
+    """Describe a JSON type or a missing member by which a body breaks a schema. Return None if there is none, or if
+    either can't be read."""
+    try:
+        schema = json.loads(text)
+        return _misfit(schema, json.loads(body), schema.get("$defs", {}), "$")
+    except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
+        return None
+
+
+def _misfit(schema: Any, value: Any, definitions: Any, path: str) -> str | None:
     if schema.__class__ is bool:
-        return bool(schema)
+        return None if schema else f"{path} is not allowed"
     if "$ref" in schema:
-        return _fits(definitions.get(schema["$ref"].rpartition("/")[2], True), value, definitions)
+        return _misfit(definitions.get(schema["$ref"].rpartition("/")[2], True), value, definitions, path)
     if choices := schema.get("anyOf") or schema.get("oneOf"):
-        return any(_fits(each, value, definitions) for each in choices)
-    names: Any = schema.get("type", list(_CLASSES))
-    if not any(value.__class__ in _CLASSES.get(name, ()) for name in ([names] if names.__class__ is str else names)):
-        return False
-    if value.__class__ is list:
-        return "prefixItems" in schema or all(_fits(schema.get("items", True), each, definitions) for each in value)
-    if value.__class__ is not dict:
-        return True
-    members, others = schema.get("properties", {}), schema.get("additionalProperties", True)
-    return all(name in value for name in schema.get("required", ())) and all(
-        _fits(members.get(name, others), each, definitions) for name, each in value.items()
-    )
+        fits_none = all(_misfit(each, value, definitions, path) for each in choices)
+        return f"{path} has none of the allowed types" if fits_none else None
+    declared: Any = schema.get("type", list(_CLASSES))
+    names: list[str] = [declared] if declared.__class__ is str else declared
+    if schema.get("format") == "decimal":  # It is written as a string, but read from a number too.
+        names = [*names, "number"]
+    if not any(value.__class__ in _CLASSES.get(name, ()) for name in names):
+        return f"{path} must be of type {' or '.join(names)}"
+    parts: Iterable[tuple[Any, Any, str]] = ()
+    if value.__class__ is list and "prefixItems" not in schema:
+        parts = ((schema.get("items", True), each, f"{path}[{index}]") for index, each in enumerate(value))
+    elif value.__class__ is dict:
+        if missing := [name for name in schema.get("required", ()) if name not in value]:
+            return f"{path}.{missing[0]} is missing"
+        members, others = schema.get("properties", {}), schema.get("additionalProperties", True)
+        parts = ((members.get(name, others), each, f"{path}.{name:.80}") for name, each in value.items())
+    return next(filter(None, (_misfit(part, each, definitions, where) for part, each, where in parts)), None)
 
 
 @lru_cache(maxsize=4_096)

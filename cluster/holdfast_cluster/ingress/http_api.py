@@ -44,6 +44,7 @@ from holdfast_cluster.ingress.payloads import (
     are_plain,
     as_json,
     check_no_input,
+    check_types,
     encode_header,
     is_plain,
     signal_value,
@@ -94,6 +95,14 @@ class Plan(msgspec.Struct, frozen=True):
     delay_ms: int | None
     scope: str
     limit_key: str
+    supersedes: bool  # A call may end an earlier one, by debounce or cancel_running.
+
+
+def _supersedes(callee: Callee) -> bool:
+    flow = callee.resolved.flow
+    if flow is None or flow.gather is None:
+        return False
+    return not flow.gather.batch and not callee.resolved.settings.ingress_private  # The latter is refused anyway.
 
 
 class RepeatedCall:
@@ -206,7 +215,7 @@ class IngressHttp:
                 if request.method == b"HEAD":  # Some webhook senders probe an address with HEAD before they use it.
                     responder.respond(200, CORS)
                     return
-                plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key)
+                plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key, _supersedes(callee))
                 if not callee.may_exist:  # a workflow's run is called once for each key
                     self._plans[request.target] = plan
                 self._start(plan, request, responder)
@@ -266,6 +275,8 @@ class IngressHttp:
         content_type = None if raw_type is None else raw_type.decode("latin-1")
         if plan.callee.as_restate and not body:
             check_no_input(plan.callee.resolved.handler.input, plan.callee.name, content_type)
+        if plan.supersedes:
+            check_types(plan.callee.resolved.handler.input, plan.callee.name, content_type, body)
         key = _idempotency_key(request)
         forwarded = self._headers.of_http(headers, request.target, plan.callee.allowed_secrets)
         if plan.scope:
@@ -279,7 +290,7 @@ class IngressHttp:
             call = HttpCall(self._ingress, responder)
             self._ingress.call(call, plan.callee, forwarded, content_type, body, key)
         responder.on_disconnect = call.abandon
-        if request.head is None:
+        if request.head is None or plan.supersedes:
             return
         is_plain_call = key is None and headers is request.headers and type(responder) is not OriginResponder
         if is_plain_call and plan.delay_ms is None and are_plain(headers):

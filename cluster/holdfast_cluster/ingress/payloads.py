@@ -17,10 +17,15 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
+from holdfast_proto.schemas import misfit_of
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 from holdfast_proto.workflow_messages import START_HEADER, split_start
 
 # ---------------------------------------------------------------- declared input and output
+
+
+TYPE_CHECKED_BYTES_MAX = 256 * 1024
+"""The largest body that `check_types` reads, since that blocks the event loop."""
 
 
 def check_input(rule: PayloadRule, where: str, content_type: str | None, body: bytes) -> None:
@@ -44,6 +49,23 @@ def check_input(rule: PayloadRule, where: str, content_type: str | None, body: b
     if content_type is not None and (body or rule.required) and not _matches(content_type, wanted):
         hint = "; a handler that takes bytes accepts any content type" if is_json(wanted) else ""
         raise bad_request(f"{where} takes content-type {wanted}, not {content_type[:80]!r}{hint}")
+
+
+def check_types(rule: PayloadRule, where: str, content_type: str | None, body: bytes) -> None:
+    """Raise IngressError 400 if a JSON body lacks a required member or has a wrong type, by the handler's schema.
+
+    Ordinarily the handler checks that. This is for a call that would supersede another before its handler runs.
+    """
+    if not (rule.json_schema and is_json(rule.content_type or "") and is_json(content_type or "")):
+        return
+    if not 0 < len(body) <= TYPE_CHECKED_BYTES_MAX:
+        return
+    try:
+        check_json(body)
+    except Unreadable as error:
+        raise bad_request(f"the body for {where} is not JSON: {error}") from None
+    if misfit := misfit_of(rule.json_schema, body):
+        raise bad_request(f"the body does not match the input of {where}: {misfit}")
 
 
 def check_no_input(rule: PayloadRule, where: str, content_type: str | None) -> None:

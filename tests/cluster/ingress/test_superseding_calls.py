@@ -1,0 +1,99 @@
+"""A call over HTTP whose input has the wrong type is refused before it supersedes another. The node is in process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+import pytest
+
+from holdfast import Context, Service
+from holdfast.testing import Engine
+from holdfast_cluster.http.message import Request
+from holdfast_cluster.ingress.http_api import IngressHttp
+from holdfast_cluster.ingress.payloads import TYPE_CHECKED_BYTES_MAX
+from tests.cluster.ingress.test_workflow_messages import post
+
+carts = Service("carts")
+VALID = '{"owner": "ada", "lines": [{"price": "1.50"}]}'
+
+
+@dataclass
+class Line:
+    price: Decimal
+    note: str | None = None
+
+
+async def total(ctx: Context, owner: str, lines: list[Line]) -> str:
+    await ctx.sleep(10)
+    return str(sum(line.price for line in lines))
+
+
+carts.handler(name="debounced", debounce=5)(total)
+carts.handler(name="cancelling", cancel_running=True)(total)
+carts.handler(name="hidden", debounce=5, private=True)(total)
+carts.handler(name="plain")(total)
+
+
+@pytest.fixture
+async def engine() -> AsyncIterator[Engine]:
+    async with Engine([carts]) as engine:
+        yield engine
+
+
+@pytest.mark.parametrize("handler", ["debounced", "cancelling"])
+async def test_a_wrong_input_is_refused_with_its_cause_and_the_earlier_call_runs(engine: Engine, handler: str) -> None:
+    _, first = await post(engine, f"/carts/{handler}/send", VALID)
+    for body, cause in [
+        ('{"owner": 7, "lines": []}', "$.owner must be of type string"),
+        ('{"owner": "ada"}', "$.lines is missing"),
+        ('{"owner": "ada", "lines": [{"price": "1"}, {"price": []}]}', "$.lines[1].price must be"),
+        ('{"owner": "ada", "lines": [{"price": "1", "note": 1}]}', "$.lines[0].note has none of"),
+        ('"ada"', "$ must be of type object"),
+        ('{"owner": "ada",', "not JSON"),
+    ]:
+        for path in (f"/carts/{handler}", f"/carts/{handler}/send"):
+            status, answer = await post(engine, path, body)
+            assert (status, cause in answer["message"]) == (400, True), answer
+    assert await engine.attach(first["invocationId"]) == "1.50"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        '{"owner": "ada", "lines": [{"price": 1.5, "note": null, "unknown": 1}]}',
+        '\ufeff{"owner": "ada", "lines": [{"price": "1.5"}]}',
+    ],
+    ids=["a number for a decimal", "a byte-order mark"],
+)
+async def test_what_the_handler_takes_is_accepted(engine: Engine, body: str) -> None:
+    _, sent = await post(engine, "/carts/debounced/send", body)
+    assert await engine.attach(sent["invocationId"]) == "1.5"
+
+
+async def test_other_handlers_and_large_bodies_are_not_checked(engine: Engine) -> None:
+    assert (await post(engine, "/carts/plain/send", "7"))[0] == 202
+    assert (await post(engine, "/carts/debounced/send", "7" + " " * TYPE_CHECKED_BYTES_MAX))[0] == 202
+    assert "type" not in (await post(engine, "/carts/hidden/send", "7"))[1]["message"]
+
+
+async def test_a_repeated_request_does_not_take_the_path_without_the_check(engine: Engine) -> None:
+    remembered: list[str] = []
+
+    class Connection:
+        def remember(self, take: Any, size: int) -> None:
+            remembered.append(handler)
+
+        def respond(self, status: int, headers: bytes, body: bytes = b"") -> None:
+            assert status == 202
+
+    node, headers = engine._driver.node, {b"content-type": b"application/json"}
+    for handler in ("plain", "debounced"):
+        connection: Any = Connection()
+        request = Request(b"POST", f"/carts/{handler}/send".encode(), headers, VALID.encode(), head=connection)
+        node.process.run(partial(IngressHttp(node._ingress), request, connection))
+        await engine.settle()
+    assert remembered == ["plain"]

@@ -288,12 +288,12 @@ class CallOptions(ABC):
         self, service: str, handler: str, body: Any = ..., *, key: str | None = ...
     ) -> CallFuture[Any]: ...
     def call_by_name(
-        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = None, type: Any = Any
     ) -> CallFuture[Any]:
         """Call a handler with these options; see `Context.call_by_name`."""
         raise NotImplementedError
 
-    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+    def send_by_name(self, service: str, handler: str, body: Any = ..., *, key: str | None = None) -> Sent:
         """Start a handler with these options; see `Context.send_by_name`."""
         raise NotImplementedError
 
@@ -483,18 +483,18 @@ class Context(ABC):
         self, service: str, handler: str, body: Any = ..., *, key: str | None = ...
     ) -> CallFuture[Any]: ...
     def call_by_name(
-        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = None, type: Any = Any
     ) -> CallFuture[Any]:
         """Call a handler that this program can't import, like `call`::
 
             balance = await ctx.call_by_name("account", "deposit", 100, key="ada", type=int)
 
-        ``body`` is sent as JSON, bytes unchanged, None as no body; the result is decoded as ``type``. Raises
+        ``body``, if given, is sent as JSON, and bytes unchanged; the result is decoded as ``type``. Raises
         TerminalError (404) if no such handler is registered. Options: ``ctx.options(...).call_by_name(...)``.
         """
         raise NotImplementedError
 
-    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+    def send_by_name(self, service: str, handler: str, body: Any = ..., *, key: str | None = None) -> Sent:
         """Like `call_by_name`, without waiting for the result. If no such handler is registered, the attempt fails and
         is retried, since no result could report that.
         """

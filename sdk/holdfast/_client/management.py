@@ -1,7 +1,8 @@
 """Inspects, lists and controls invocations, with the admin operations that the command line uses.
 
-A listing is ordered by creation time and id, which never change, and each page starts after the last invocation of the
-one before. So no invocation is repeated, and none that matches all along is skipped, whatever happens to the others.
+A listing is ordered by creation time and id, and each page starts after the last invocation of the one before. So no
+invocation is repeated, and none that matches all along is skipped, whatever happens to the others. A reset or a new run
+of a workflow key counts as a creation, and moves the invocation before the first page.
 A page takes two requests: a query selects the ids, and ListInvocations describes them.
 """
 

@@ -314,13 +314,13 @@ class OptionsForCalls(CallOptions):
         return self._calls.send(handler, args, kwargs, self._delay, self._idempotency_key, self._headers)
 
     def call_by_name(
-        self, service: str, handler: str, body: Any = None, *, key: str | None = None, type: Any = Any
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = None, type: Any = Any
     ) -> Any:
         self._check_call()
         target, output = NamedTarget(service, handler, key, body), as_serde(type)
         return self._calls.call_by_name(target, output, self._idempotency_key, self._headers, self._cancel_abandoned)
 
-    def send_by_name(self, service: str, handler: str, body: Any = None, *, key: str | None = None) -> Sent:
+    def send_by_name(self, service: str, handler: str, body: Any = ..., *, key: str | None = None) -> Sent:
         self._check_send()
         target = NamedTarget(service, handler, key, body)
         return self._calls.send_by_name(target, self._delay, self._idempotency_key, self._headers)

@@ -20,7 +20,7 @@ class NamedTarget(msgspec.Struct, frozen=True):
     service: str
     handler: str
     key: str | None
-    body: Any
+    body: Any  # Ellipsis if none was given.
 
     @property
     def path(self) -> str:
@@ -38,5 +38,5 @@ class NamedTarget(msgspec.Struct, frozen=True):
                 raise TerminalError(f"the {what} of a call by name must not be empty", code=400)
             validate_name(name, f"the {what} of a call", OBJECT_KEY_BYTES_MAX if what == "key" else NAME_CHARACTERS_MAX)
         body = self.body
-        parameter = b"" if body is None else wire.write_value(serde_of(body), body, f"the body for {self.path}")
+        parameter = b"" if body is ... else wire.write_value(serde_of(body), body, f"the body for {self.path}")
         return {"service_name": self.service, "handler_name": self.handler, "key": self.key, "parameter": parameter}

@@ -55,6 +55,31 @@ async def test_calls_by_name_take_options_and_give_typed_results(codec: Any) -> 
         assert await engine.call(pay) == [6, 6, 107]
 
 
+@pytest.mark.parametrize("codec", [None, Scrambled()])
+async def test_none_is_passed_and_an_omitted_body_gives_the_default(codec: Any) -> None:
+    quotas, seen = Service("quotas"), []
+
+    @quotas.handler
+    async def limit(ctx: Context, cents: int | None = 100) -> None:
+        await ctx.run(seen.append, cents)
+
+    @quotas.handler
+    async def ping(ctx: Context) -> None: ...
+
+    @quotas.handler
+    async def lift(ctx: Context) -> None:
+        await ctx.call_by_name("quotas", "ping", None)
+        for caller in (ctx, ctx.options()):
+            for body in ((None,), ()):
+                await caller.call_by_name("quotas", "limit", *body)
+                caller.send_by_name("quotas", "limit", *body)
+                await ctx.sleep(1)
+
+    async with Engine([quotas], codec=codec) as engine:
+        await engine.call(lift)
+        assert seen == [None, None, 100, 100] * 2
+
+
 async def test_a_wrong_target_is_an_error_that_the_caller_can_catch() -> None:
     async with Engine([front, account]) as engine:
         for target, code, text in [

@@ -410,6 +410,38 @@ async def test_an_event_during_the_delay_cancels_before_the_first_step_and_not_a
         assert await run.result() == 1
 
 
+@pytest.mark.parametrize(
+    ("asks_again", "expected"), [("never", "undone"), ("at once", "interrupted"), ("after a checkpoint", "interrupted")]
+)
+async def test_a_cancellation_also_ends_a_cancel_on_that_is_issued_before_the_handler_sees_it(
+    asks_again: str, expected: str
+) -> None:
+    async def job(ctx: Context, stage: int) -> str:
+        if stage == 0:
+            ctx.cancel(ctx.id)  # It arrives too late for this journal, and before the first command of the next.
+            return await ctx.checkpoint(1)
+        if stage == 1:
+            with suppress(Cancelled):
+                await ctx.cancel_on(stop["k"])
+                await ctx.sleep("1d")
+            if asks_again == "after a checkpoint":
+                return await ctx.checkpoint(2)
+        try:
+            if asks_again != "never":
+                await ctx.cancel_on(stop["k"])
+            await ctx.sleep("1h")
+        except Cancelled:
+            return "interrupted"
+        return "undone"
+
+    app, handler = served(job)
+    async with Engine([app]) as engine:
+        run = await engine.send(handler, 0)
+        await engine.advance(1)
+        await engine.publish(stop["k"])
+        assert await run.result() == expected
+
+
 @pytest.mark.parametrize(("delay", "status"), [("6d", "failed"), ("8d", "paused")])
 async def test_a_delayed_run_does_not_go_on_if_its_cancellation_may_have_expired(delay: str, status: str) -> None:
     sent: list[str] = []

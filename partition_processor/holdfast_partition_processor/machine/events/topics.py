@@ -155,10 +155,13 @@ def _keep(context: ApplyContext, command: c.PublishEvent) -> tuple[int, KeptEven
 
 
 def _offer(context: ApplyContext, topic_id: bytes, position: int, event: KeptEvent) -> int:
-    """Give a new event to the oldest wait of each receiver, and return their number."""
+    """Give a new event to the oldest wait of each receiver, and return their number.
+
+    Every wait that cancels gets it, because the oldest may be one that a cancellation has ended.
+    """
     served: set[bytes] = set()
     for _, wait in list(context.storage.scan(t.EVENT_WAITS, topic_id)):
-        if wait.receiver not in served and _matches(wait, position, event):
+        if (wait.cancels or wait.receiver not in served) and _matches(wait, position, event):
             served.add(wait.receiver)
             _delete_wait(context, wait)
             _deliver(context, wait, position, event)

@@ -24,7 +24,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES
+from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL
 from holdfast_proto.framing import MessageType as M
 
 
@@ -97,9 +97,28 @@ def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandM
         sent_ms=context.now_ms,
         until_ms=0 if message.cancels else t.clamp_time(until_ms),
         cancels=message.cancels,
-        cancelled_ms=row.cancelled_ms,
+        cancelled_ms=0 if _has_unseen_cancellation(context, row, message) else row.cancelled_ms,
         unwatched_ms=max(began_ms - first.appended_ms, 0),
     )
+
+
+def _has_unseen_cancellation(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage) -> bool:
+    """Return whether the journal has a cancellation that the handler had not seen when it issued this ``cancel_on``.
+
+    For the handler it comes later, so it ends the wait. Otherwise an event could interrupt the undoing.
+    """
+    if not (message.cancels and row.cancelled_ms):
+        return False
+    try:
+        if pb.IssuedAt.FromString(message.SerializeToString()).HasField("cancelled_after"):
+            return False
+    except DecodeError:
+        return False  # A log may hold any command.
+    frames = (frame.raw for _, frame in context.storage.scan(t.JOURNAL, t.sortable_id(row.id)))
+    signals = (
+        pb.Notification.FromString(raw[HEADER_BYTES:]) for raw in frames if HEADER.unpack_from(raw)[0] == M.SIGNAL
+    )
+    return any(each.signal_id == SIGNAL_CANCEL for each in signals)
 
 
 def _since(

@@ -102,7 +102,9 @@ class App:
     def send(self, sender: Any, call: Call, number: int) -> Any:
         """An idempotency key decides the call's partition, so that it has to travel to its gathering."""
         handler = self._handlers[call.service, call.handler, call.is_valid]
-        options = sender.options(headers={"key": call.key}, **({"idempotency_key": str(number)} if number % 5 else {}))
+        options = sender.options(
+            headers={"key": call.key}, **({"idempotency_key": str(number)} if number % 5 > 2 else {})
+        )
         return options.send(
             handler[call.key] if call.service == "objects" else handler, number if call.is_valid else ""
         )

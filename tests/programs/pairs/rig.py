@@ -8,6 +8,7 @@ touches internals, and it works with earlier releases too, so that a scenario ca
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import math
 import random
@@ -329,7 +330,8 @@ class _Node(EngineNode):
         self._sync_seconds = scenario.sync_seconds
         self._rng = rng
         self.catalog_changed = asyncio.Event()
-        super().__init__(clock, disk, app, failed)
+        jitter = [rng] if "jitter" in inspect.signature(EngineNode).parameters else []  # Earlier releases take none.
+        super().__init__(clock, disk, app, *jitter, failed)
 
     def _start(self) -> None:
         self.process._job_seconds = lambda worker: self._sync_seconds

@@ -8,6 +8,7 @@ touches internals, and it works with earlier releases too, so that a scenario ca
 from __future__ import annotations
 
 import asyncio
+import importlib
 import inspect
 import json
 import math
@@ -79,6 +80,7 @@ class Listed(NamedTuple):
 @contextmanager
 def reproducible(seed: int, loop: VirtualLoop) -> Iterator[None]:
     """Replace the process-wide clock and sources of randomness, by which the node chooses partitions."""
+    importlib.import_module("opentelemetry.propagate")  # A first call would import it, which draws random bytes.
     state = random.getstate()
     random.seed(seed)
     try:

@@ -34,9 +34,10 @@ from tests.programs.repartition.rig import DividingRig, rows_of
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 ORDERS, DISTURBED_ROUNDS, ROUNDS_MAX = 6, 25, 90
-_HARMLESS = r"(((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own|an awakeable keeps)[^;]*"
-MAY_BE_REPEATED = re.compile(rf"unsafe: {_HARMLESS}(; and {_HARMLESS})?$")
-"""A refusal whose only doubts are about steps that do no harm when they run again, or answers that pay for nothing."""
+_REPEATABLE = r"((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own"
+_HARMLESS = rf"({_REPEATABLE}|an awakeable keeps|[^;]* is kept, and would not be done again)[^;]*"
+MAY_BE_REPEATED = re.compile(rf"unsafe: {_HARMLESS}(; and {_HARMLESS})*$")
+"""A refusal whose doubts don't apply here: these steps may run again, no answer pays, and each undo has one step."""
 ACTIONS = ("status", "list", "cancel", "kill", "pause", "resume", "reset", "rerun")
 CONDITIONS = ("cancellation", "checkpoint", "redeployment", "lost node", "restore")
 Program = list[list[Any]]

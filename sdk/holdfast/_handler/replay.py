@@ -20,7 +20,7 @@ from holdfast._handler.diagnostics.failure import FailureLog
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.mismatch import describe, explain_other_draws
+from holdfast._handler.journal.mismatch import describe
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.waiter import SignalWaiter, Waiter
 from holdfast._handler.steps.executor import StepExecutor
@@ -224,13 +224,9 @@ class TracedJournal(Journal):
 
     def _compare_draws(self, line: Line, recorded: bytes, draws: bytes) -> None:
         """Raise JournalMismatch if the step was issued with other random values than it is now."""
-        before = protocol_pb2.IssuedAt.FromString(recorded).draws
-        if not before:
+        if not protocol_pb2.IssuedAt.FromString(recorded).draws:
             self.has_unrecorded_draws |= bool(protocol_pb2.IssuedAt.FromString(draws).draws) and self.rules < TASK_RULES
-        elif before != protocol_pb2.IssuedAt.FromString(draws).draws:
-            position = self.command_index - 1
-            text = explain_other_draws(self.invocation_id, position, line.command, line.where)
-            raise self._stop(text, (position, MessageType.RUN, line.command))
+        self.check_draws(recorded, draws, line.where)
 
     def _result(self, recorded: Any) -> str:
         """Describe a command's recorded result: empty if it is pending, "done" if the command has no result."""

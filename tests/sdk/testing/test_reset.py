@@ -293,10 +293,10 @@ async def test_what_a_saga_has_undone_is_never_kept_and_gets_a_new_reference_eac
     with pytest.raises(IngressError, match=r"charge .* would be kept"):
         await reset(engine, handle.id, "refund", force=True)
     world.is_broken = True
-    await reset(engine, handle.id)
+    await reset(engine, handle.id, force=True)
     await engine.settle()
     world.is_broken = False
-    assert (await reset(engine, handle.id)).new_references
+    assert (await reset(engine, handle.id, force=True)).new_references
     await handle.result()
     assert (len(world.seen), world.paid) == (3, {world.seen[2]})
     assert len([each for each in happened() if each.startswith("checked")]) == 1
@@ -349,7 +349,6 @@ async def test_a_cancelled_saga_that_waited_for_its_step_needs_no_force() -> Non
 
     @service.handler
     async def order(ctx: Context) -> None:
-        await ctx.run(note, "checked")
         async with saga(ctx) as steps:
             steps.undo(refund, reference := ctx.uuid())
             await ctx.run(charge, reference)
@@ -385,7 +384,7 @@ async def test_work_of_an_earlier_run_that_the_undone_run_has_not_reached_needs_
     async with Engine([service]) as engine:
         handle = await engine.send(order)
         await engine.advance("2h")
-        await reset(engine, handle.id, "1")
+        await reset(engine, handle.id, "1", force=True)
         await engine.settle()
         await handle.cancel()
         await engine.settle()

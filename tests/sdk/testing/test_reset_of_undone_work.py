@@ -21,7 +21,7 @@ from holdfast import (
     WorkflowSharedContext,
     saga,
 )
-from holdfast.testing import Engine
+from holdfast.testing import Engine, HandlerFailed
 
 Order = Callable[[Context], Awaitable[None]]
 
@@ -177,6 +177,23 @@ async def only_alerts(ctx: Context) -> None:
         await ctx.run(ship)
 
 
+async def alerts_with_the_reference(ctx: Context) -> None:
+    await ctx.run(charge, reference := str(ctx.uuid()))
+    async with on_error(ctx, unpack, reference):
+        await ctx.run(ship)
+
+
+async def undoes_an_earlier_payment_too(ctx: Context) -> None:
+    def cancel(parcel: str, payment: str) -> None:
+        refund(payment)
+
+    await ctx.run(charge, "payment")
+    async with saga(ctx) as steps:
+        steps.undo(cancel, parcel := str(ctx.uuid()), "payment")
+        await ctx.run(pack, parcel)
+        await ctx.run(ship)
+
+
 async def refunds_for_its_own_error(ctx: Context) -> None:
     await ctx.run(charge, reference := str(ctx.uuid()))
     async with on_error(ctx, refund, reference):
@@ -290,12 +307,15 @@ async def refunds_beside_a_failure(ctx: Context) -> None:
         (paid_before_a_saga, False, 1, "went on to run refund"),
         (refunds_later, False, "charge", "went on to run parts/pay_back"),
         (refunds_by_id, False, "charge", "went on to run refund"),
-        (refunds_one_of_two, False, "charge", "pack .* no undo of its own"),
+        (refunds_one_of_two, False, "charge", "pack .* would get new references"),
         (refunds_after_other_work, False, "charge", "went on to run refund"),
-        (only_alerts, False, "charge", "charge .* no undo of its own"),
+        (only_alerts, False, "charge", "charge .* would get new references"),
+        (alerts_with_the_reference, False, "charge", "went on to run unpack"),
+        (undoes_an_earlier_payment_too, False, None, "charge .* is kept, and would not be done again if cancel"),
+        (charges, False, 1, "charge .* gets the same ctx.uuid.. only if"),
         (refunds_for_its_own_error, False, "refund", "went on to run refund"),
         (refunds_and_then_raises, False, "refund", "went on to run refund"),
-        (raises_after_its_work, False, "charge", "charge .* no undo of its own"),
+        (raises_after_its_work, False, "charge", "charge .* would get new references"),
         (only_ships, True, None, "failure handler"),
         (only_ships, True, 1, "failure handler"),
         (charges_by_id, True, "charge", "failure handler"),
@@ -329,11 +349,11 @@ async def test_what_ran_after_the_failure_needs_force_whatever_is_kept(
         (paid_in_callee, "1"),
     ],
 )
-async def test_a_refusal_names_the_undone_step_and_a_reset_from_there_needs_no_force(order: Order, step: str) -> None:
+async def test_a_forced_reset_from_the_step_that_the_handler_has_undone_charges_anew(order: Order, step: str) -> None:
     async with failed(order) as handle:
-        with pytest.raises(IngressError, match=f"and nothing else, reset with --from {step},"):
+        with pytest.raises(IngressError, match="ask for a reset from that step"):
             await handle.reset()
-        await handle.reset(from_step=step)
+        await handle.reset(from_step=step, force=True)
         await handle.result()
         assert (list(world.is_paid.values()), world.shipments) == ([False, True], 1)
 
@@ -424,8 +444,27 @@ async def test_the_refusal_to_repeat_a_block_with_a_permit_names_its_entry() -> 
             await charges(ctx)
 
     async with failed(order) as handle:
-        with pytest.raises(IngressError, match=r"with the same references.* --from 1"):
+        with pytest.raises(IngressError, match=r"from entry 1 .* with the same references"):
             await handle.reset()
-        await handle.reset(from_step=1)
+        await handle.reset(force=True)
         await handle.result()
         assert list(world.is_paid.values()) == [True]
+
+
+@pytest.mark.parametrize("from_step", [None, "charge_and_fail"])
+@pytest.mark.parametrize("change", ["a step", "a draw"])
+async def test_a_fix_that_would_change_the_reference_of_the_failed_step_is_a_mismatch(
+    change: str, from_step: str | None
+) -> None:
+    async def order(ctx: Context) -> None:
+        if not world.is_broken:
+            parcel = str(ctx.uuid())
+            if change == "a step":
+                await ctx.run(pack, parcel)
+        await ctx.run(charge_and_fail, str(ctx.uuid()))
+
+    async with failed(order) as handle:
+        await handle.reset(from_step=from_step)
+        with pytest.raises(HandlerFailed, match="does not match the journal"):
+            await handle.result()
+        assert len(world.is_paid) == 1

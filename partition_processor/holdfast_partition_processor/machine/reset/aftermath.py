@@ -1,8 +1,8 @@
 """What a run did after its failure, and which steps that has undone.
 
 The journal does not say what a step does. So anything with an effect that follows the failure may have undone anything,
-even a payment that only the input reports. An undo is understood only if it shares a ``ctx.uuid()`` with a step, and it
-then accounts for the first step that got that reference.
+even a payment that only the input reports. Only a saga's undo is understood, and only if it shares a ``ctx.uuid()``
+with a step. It then accounts for the first step that got that reference.
 """
 
 from __future__ import annotations
@@ -37,19 +37,10 @@ class Aftermath:
         self.renews = bool(self.undos or (acted and (self.cleanup or self.failure_handler is not None)))
         # A step that has failed may still have acted, and only its reference would tell its provider.
         self.repeated = [
-            each for each in work if each in acted or (self.renews and each.code == M.RUN and _has_reference(each))
+            each for each in work if each in acted or (self.renews and each.code == M.RUN and each.has_reference)
         ]
         """The work before the failure that is done again."""
-        # By choosing to keep no work, the operator says that the cleanup has undone it.
-        starts_over = is_chosen and self.renews and all(each.index >= cut for each in acts)
-        by_hand = [each for each in self.cleanup if starts_over and self._may_be_an_undo(each)]
-        self._undo_of = _match([each for each in acts if each.index >= cut], self.undos + by_hand)
-
-    @property
-    def unexplained(self) -> list[Entry]:
-        """The cleanup of which it is not known what it has undone."""
-        matched = set(self._undo_of.values())
-        return [each for each in self.cleanup if each not in matched]
+        self._undo_of = _match([each for each in acts if each.index >= cut], self.undos)
 
     @property
     def not_undone(self) -> list[Entry]:
@@ -81,16 +72,6 @@ class Aftermath:
             result = self._run.result_of(command)
             return command.index > self._waited if result is None else not result.is_failure
         return command.code != M.COMPLETE_PROMISE and not self._run.was_refused(command)
-
-    def _may_be_an_undo(self, command: Entry) -> bool:
-        """A send does not count, since it may not have been carried out."""
-        has_ended = command.code in (M.RUN, M.CALL) and self._run.has_succeeded(command)
-        is_renewed = _has_reference(command) and self._run.index_after(command.issued_at.drawn_after) >= self._cut
-        return has_ended and command.issued_at.in_except and is_renewed
-
-
-def _has_reference(command: Entry) -> bool:
-    return command.issued_at.HasField("drawn_after")
 
 
 def _match(steps: list[Entry], undos: list[Entry]) -> dict[Entry, Entry]:

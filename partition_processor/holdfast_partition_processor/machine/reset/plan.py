@@ -12,7 +12,7 @@ The leader plans in order to answer, and `apply` plans again. So a change to a d
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
@@ -36,6 +36,11 @@ RESETS_MAX = 100
 """The most resets of one invocation, since its row and each of its attempts carry them all."""
 _RETRIED = frozenset({M.RUN, M.CALL, M.ATTACH_INVOCATION, M.AWAIT_EVENT})
 _NAMES_SHOWN_MAX = 20
+_ADVICE_ON_UNDONE_WORK = (
+    "If that has undone a step with a ctx.uuid(), ask for a reset from that step without force, which says what to "
+    "check there, and force it only if a dry run reports new references; in any other case of undone work, start a new "
+    "run"
+)
 
 
 class ResetRefused(Exception):
@@ -91,33 +96,6 @@ def plan_reset(
     _check_row(row)
     _check_failure_handler_has_ended(storage, row)
     run = _read_run(storage, row)
-    plan, aftermath = _plan(storage, run, from_step, now_ms, with_caller)
-    if plan.doubts and not with_caller and (aftermath.cleanup or aftermath.failure_handler is not None):
-        return replace(plan, advice=_advice_on_undone_work(storage, run, now_ms))
-    return plan
-
-
-def _advice_on_undone_work(storage: t.Storage, run: RecordedRun, now_ms: int) -> str:
-    """Name the reset that does the work again and needs no force, if there is one."""
-    for from_step in (*(each.name for each in run.steps[:1] if each.name), "1"):
-        try:
-            plan, aftermath = _plan(storage, run, from_step, now_ms, with_caller=False)
-        except ResetRefused:
-            continue  # The name is ambiguous, or the step's reference was drawn earlier.
-        if plan.renews and not plan.doubts and aftermath.repeated:
-            undone = f"{listed(aftermath.repeated)} and nothing else"
-            return f"If that has undone {undone}, reset with --from {from_step}, which gives it new references"
-    return (
-        "If that has undone a step with a ctx.uuid(), ask for a reset from that step without force, which says what to "
-        "check there, and force it only if a dry run reports new references; in any other case of undone work, start a "
-        "new run"
-    )
-
-
-def _plan(
-    storage: t.Storage, run: RecordedRun, from_step: str, now_ms: int, with_caller: bool
-) -> tuple[ResetPlan, Aftermath]:
-    row = run.row
     cut, chosen = _chosen_cut(run, from_step) if from_step else (_default_cut(storage, run), None)
     if (held := recorded_holds.first_unreleased(storage, t.sortable_id(row.id), cut - 1)) is not None:
         what = f"entry {held[0]} took a permit of the limit {held[1]}, which a new run does not have"
@@ -130,26 +108,27 @@ def _plan(
     renews = aftermath.renews
     _check_references_are_renewed(run, cut, aftermath, chosen)
     state = plan_state(storage, run, cut, now_ms)
-    doubts = [*_aftermath_doubts(run, aftermath), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
+    doubts = [*_aftermath_doubts(run, cut, aftermath), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
     doubts += kept_updates.doubts(run, cut, renews)
     doubts += _call_doubts(run, cut, aftermath, now_ms)
     if renews:
         doubts += _forgotten_work_doubts(row, run.commands_before(aftermath.start))
         doubts += stale_messages.doubts(storage, run, cut)
-    elif from_step:
-        doubts += _dropped_undo_doubts(run, aftermath)
-    elif done := [each for each in aftermath.repeated if run.has_succeeded(each)]:
+    elif not from_step and (done := [each for each in aftermath.repeated if run.has_succeeded(each)]):
         doubts.append(
-            f"{listed(done)} would run again with the same references, because its permit must be taken again (if a "
-            f"repetition does no harm, reset with --from {cut})"
+            f"{listed(done)} would run again with the same references, because its permit must be taken again"
         )
+    else:
+        doubts += _dropped_reference_doubts(run, cut, aftermath)
     if row.has_failed_its_caller and not with_caller:
         caller = encode_invocation_id(row.by_id)
         doubts.append(f"its caller {caller} has got its failure, and may have undone work; a reset of that resets both")
     doubts += batched_work.doubts(row)
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
-    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts)), aftermath
+    may_be_undone = bool(aftermath.cleanup) or aftermath.failure_handler is not None
+    advice = _ADVICE_ON_UNDONE_WORK if may_be_undone and not renews and not with_caller else ""
+    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts), advice)
 
 
 def _read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:
@@ -212,7 +191,8 @@ def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
         raise ResetRefused(Outcome.INVALID, problem)
     step = named[0]
     if step.code == M.RUN:
-        return _cut_for_step(run, step), step
+        aftermath = Aftermath(run, step.index, is_chosen=True)
+        return _cut_for_step(run, step, keeps_reference=not aftermath.renews and step not in aftermath.cleanup), step
     if (
         step.code == M.CALL and not run.has_succeeded(step) and not run.was_refused(step)
     ):  # Its callee goes on, and keeps what it has done.
@@ -221,13 +201,16 @@ def _chosen_cut(run: RecordedRun, from_step: str) -> tuple[int, Entry | None]:
     return step.index, step
 
 
-def _cut_for_step(run: RecordedRun, step: Entry) -> int:
-    """Cut at a step's command, so that the code may change it. If others began while it ran, keep them all."""
+def _cut_for_step(run: RecordedRun, step: Entry, keeps_reference: bool = True) -> int:
+    """Cut at a step's command, so that the code may change it. If others began while it ran, keep them all.
+
+    A command whose reference must stay the same is kept too, so that the replay checks that."""
     result = run.result_of(step)
     ended = run.end if result is None else min(result.index, run.end)
     if step in run.undos:  # Without its command, changed code might go on as if nothing had been undone.
         return step.index if run.has_succeeded(step) else ended
-    return step.index if run.commands_before(ended) == step.number else ended
+    is_kept = run.commands_before(ended) != step.number or (step.has_reference and keeps_reference)
+    return ended if is_kept else step.index
 
 
 def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
@@ -353,12 +336,12 @@ def _unfinished(run: RecordedRun, undos: list[Entry]) -> list[Entry]:
     return [each for each in undos if not run.has_succeeded(each) or (each.issued_at.undo.left and each in last)]
 
 
-def _aftermath_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
+def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[str]:
     undos, handler = aftermath.undos, aftermath.failure_handler
     earlier = [each for each in run.steps if each.index < aftermath.start and run.has_succeeded(each)]
     at_risk = listed(earlier) or "work that was done elsewhere, such as a payment"
-    if unexplained := aftermath.unexplained:
-        yield f"it went on to run {listed(unexplained)}, which may have undone {at_risk}"
+    if aftermath.cleanup:
+        yield f"it went on to run {listed(aftermath.cleanup)}, which may have undone {at_risk}"
     if handler is not None:
         report = encode_invocation_id(failure_handler.callee_id(run.row, handler))
         yield f"its failure handler {handler.handler} ({report}) may have undone {at_risk}"
@@ -369,13 +352,31 @@ def _aftermath_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
             f"{listed(unknown)} shares no ctx.uuid() with a step or call, so a provider may take the repeated work for "
             "a duplicate of what was undone (ctx.id, ctx.key and the input stay the same)"
         )
+    if undos and (kept := _kept_work(run, cut)):
+        yield f"{kept} is kept, and would not be done again if {listed(undos)} has undone that too"
     if standing := aftermath.not_undone:
-        yield f"{listed(standing)} has no undo of its own that shares a ctx.uuid() with it, so it may be done twice"
+        why = "has no undo of its own that shares a ctx.uuid() with it" if undos else "would get new references"
+        yield f"{listed(standing)} {why}, so it is done twice unless it was undone"
 
 
-def _dropped_undo_doubts(run: RecordedRun, aftermath: Aftermath) -> Iterator[str]:
-    """A handler may undo work before any failure, because of a result that it got."""
-    if sharing := [each for each in aftermath.repeated if each.issued_at.shares_with]:
+def _kept_work(run: RecordedRun, cut: int) -> str:
+    """Name what the run has done or was told before the cut. Any of it may stand for a payment."""
+    steps, told = set(run.steps), (M.SIGNAL, M.GET_PROMISE, M.AWAIT_EVENT, M.ANSWER_UPDATE)
+    kept = [
+        each for each in run.entries[: cut - 1] if each in steps or (each.code in told and not each.is_cancellation)
+    ]
+    return listed(kept) or ("the work before its last checkpoint" if run.row.checkpoints else "")
+
+
+def _dropped_reference_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[str]:
+    """References follow from their position, and no replay checks those of dropped commands."""
+    steps = [each for each in run.steps if cut <= each.index < aftermath.start and each.code == M.RUN]
+    if drawn := [each for each in steps if each.has_reference]:
+        yield (
+            f"{listed(drawn)} gets the same ctx.uuid() only if the code draws the same values before it, and may "
+            "otherwise be done twice"
+        )
+    if sharing := [each for each in steps if each.issued_at.shares_with and run.has_succeeded(each)]:
         numbers = {number for each in sharing for number in each.issued_at.shares_with}
         owners = listed([each for each in run.steps if each.number in numbers])
         yield f"{listed(sharing)} would be dropped, and may have undone {owners}, whose ctx.uuid() would stay the same"

@@ -60,6 +60,11 @@ class Entry:
         return not self.is_command and self.message.HasField("failure")
 
     @property
+    def has_reference(self) -> bool:
+        """Whether it is a command that got a ``ctx.uuid()``."""
+        return self.issued_at.HasField("drawn_after")
+
+    @property
     def name(self) -> str:
         """What operators call it; empty if it has no name."""
         if self.code in CALLS:

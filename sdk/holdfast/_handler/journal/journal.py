@@ -41,6 +41,7 @@ from holdfast._handler.journal.mismatch import (
     explain_mismatch,
     explain_missing,
     explain_moved_step,
+    explain_other_draws,
     format_place,
     is_same,
     same,
@@ -367,6 +368,14 @@ class Journal:
         step = describe(MessageType.RUN, body)
         if (difference := self._moved_steps.find_difference(step, position + 1, recorded, mark)) is not None:
             text = explain_moved_step(self.invocation_id, position, step, difference, caller())
+            raise self._stop(text, (position, MessageType.RUN, step))
+
+    def check_draws(self, recorded: bytes, draws: bytes, where: str = "") -> None:
+        """Raise JournalMismatch if the step that was just replayed had other random values when it was recorded."""
+        before = IssuedAt.FromString(recorded).draws
+        if before and before != IssuedAt.FromString(draws).draws:
+            position, step = self._position - 1, describe(MessageType.RUN, recorded)
+            text = explain_other_draws(self.invocation_id, position, step, where or caller())
             raise self._stop(text, (position, MessageType.RUN, step))
 
     def peek(self) -> tuple[int, bytes] | None:

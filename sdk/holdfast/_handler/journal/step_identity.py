@@ -11,7 +11,8 @@ Only plain data counts. Any other argument, such as a client, counts as a consta
 which takes no loop in Python. Of large ones only a sample is taken, so that the cost does not grow with their size.
 
 Once a handler has drawn random values, its steps also carry `IssuedAt.draws`. Those values follow from their position,
-so changed code may get other ones for the same purpose. Only a check compares the field; see `replay`.
+so changed code may get other ones for the same purpose. The field is compared by a check (see `replay`), and after a
+reset.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def plan_state(storage: t.TableReader, run: RecordedRun, cut: int, now_ms: int) 
     elif kept_reads and storage.get(t.LOCKS, b"", group) is not None:
         doubts.append(f"other calls of its object come first, and may change the state {_names(list(kept_reads))}")
     if twice := [name for name in written if name in dropped_reads and name not in kept_reads]:
-        doubts.append(f"its changes to the state {_names(twice)} stay, and would be made again")
+        doubts.append(f"its changes to the state {_names(twice)} stay, so it may skip work or make them again")
     return StatePlan(restored, tuple(doubts))
 
 

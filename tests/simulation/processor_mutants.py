@@ -234,9 +234,8 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.calls",
         (
             (
-                "if update is not None and _is_duplicate_request(update, command):",
-                "if update is not None and update.row.status is not Status.COMPLETED"
-                " and _is_duplicate_request(update, command):",
+                "elif _is_duplicate_request(update, command):",
+                "elif update.row.status is not Status.COMPLETED and _is_duplicate_request(update, command):",
             ),
             ("retention.is_expired(update.row, context.now_ms) or", "update.row.status is Status.COMPLETED or"),
         ),

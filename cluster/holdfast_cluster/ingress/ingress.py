@@ -649,7 +649,7 @@ class Ingress:
                 completion_ms = RETENTION_MS_MIN
             else:  # A longer completion retention would keep the key from starting a new invocation.
                 journal_ms = RETENTION_MS_MIN
-        return Invoke(
+        command = Invoke(
             id=invocation_id_of(
                 call.target, idempotency_key, fresh if flow is None else colocate_with_limit(fresh, flow)
             ),
@@ -661,11 +661,17 @@ class Ingress:
             completion_retention_ms=completion_ms,
             journal_retention_ms=journal_ms,
             flow=flow,
-            attributes=call_attributes(headers) if has_options and ATTRIBUTES_HEADER in headers else (),
-            stamp=None if flow is None or flow.gather is None else self._next_stamp(),
-            reruns_failed=has_options and self._reruns_failed(call.target, headers),
-            start=self._start_of_update(callee, headers, execute_at_ms) if has_options else None,
         )
+        if flow is not None and flow.gather is not None:
+            command = replace(command, stamp=self._next_stamp())
+        if has_options:
+            command = replace(
+                command,
+                attributes=call_attributes(headers) if ATTRIBUTES_HEADER in headers else (),
+                reruns_failed=self._reruns_failed(call.target, headers),
+                start=self._start_of_update(callee, headers, execute_at_ms),
+            )
+        return command
 
     def _reruns_failed(self, target: Target, headers: bytes) -> bool:
         """Return whether the call asks for a new run of a failed workflow. Raises IngressError."""

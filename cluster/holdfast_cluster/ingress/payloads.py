@@ -213,6 +213,7 @@ def _decompress(encoding: str, body: bytes, bytes_max: int) -> bytes:
 NOT_FORWARDED = (b"connection", b"host", b"idempotency-key", b"idempotency-expires", PASSED_HEADER.encode())
 SECRETS = (b"authorization", b"cookie", b"proxy-authorization")
 """Headers that are neither stored nor shown to operators, unless the handler or its service opts in."""
+_SECRET_NAMES = frozenset(name.decode() for name in SECRETS)
 SECRETS_METADATA = "holdfast.headers"
 """Metadata key with which a service or handler opts in; its value is a comma-separated list of header names."""
 PATH_HEADER = "x-restate-ingress-path"
@@ -254,8 +255,11 @@ class InputHeaders:
 
 def of_grpc(headers: Iterable[tuple[str, str]], allowed_secrets: tuple[bytes, ...] = ()) -> bytes:
     """Encode the headers of a gRPC call as the start of an Input command, omitting `SECRETS` that are not allowed."""
-    hidden = {PASSED_HEADER, *(name.decode() for name in SECRETS if name not in allowed_secrets)}
-    found = [pb.Header(key=name, value=value) for name, value in headers if name not in hidden]
+    found = [
+        pb.Header(key=name, value=value)
+        for name, value in headers
+        if name != PASSED_HEADER and (name not in _SECRET_NAMES or name.encode() in allowed_secrets)
+    ]
     return pb.InputCommandMessage(headers=found).SerializeToString()
 
 

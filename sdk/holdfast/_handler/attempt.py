@@ -465,8 +465,8 @@ class Attempt:
         assert opening is not None
         definition, environment = self._definition, self._environment
         journal, invocation = self._journal, self._invocation
-        if opening.newer_fields:
-            invocation.newer_fields = [field for field in opening.newer_fields if not field.until_ms]
+        if newer_fields := opening.newer_fields:
+            invocation.newer_fields = [field for field in newer_fields if not field.until_ms]
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)
@@ -493,7 +493,7 @@ class Attempt:
             context.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)
         self._runner, self._context, self._known = runner, context, None
         invocation.active_attempt = self
-        arguments = decode_arguments(definition, invocation, journal, opening)
+        arguments = decode_arguments(definition, invocation, journal, opening, newer_fields)
         if isinstance(arguments, Outcome):
             self._finish(arguments)
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -32,17 +33,24 @@ _OUTPUT = MessageType.OUTPUT
 
 
 def decode_arguments(
-    definition: HandlerDefinition, invocation: Invocation, journal: Journal, opening: ep.Open
+    definition: HandlerDefinition,
+    invocation: Invocation,
+    journal: Journal,
+    opening: ep.Open,
+    newer_fields: Sequence[ep.NewerField],
 ) -> tuple[list[Any], dict[str, Any]] | Outcome:
-    """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
+    """Return the handler's arguments or, if the input is not valid, the outcome of the attempt.
+
+    ``newer_fields`` are those of ``opening``, whose repeated fields are slow to read.
+    """
     if opening.is_batch and (items := unpack_items(invocation.body)):
         invocation.batch_size = len(items)
-        fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
+        fields = [field for field in newer_fields if field.since_ms <= invocation.created_ms]
         values = batches.decode_items(definition, items, fields, has_begun=journal.has_commands)
         return values if isinstance(values, Outcome) else ([values], {})
     arguments = _decode(definition, invocation, journal, opening)
-    if opening.newer_fields and not isinstance(arguments, Outcome):
-        fields = [field for field in opening.newer_fields if field.since_ms <= invocation.created_ms]
+    if newer_fields and not isinstance(arguments, Outcome):
+        fields = [field for field in newer_fields if field.since_ms <= invocation.created_ms]
         try:
             check_fields(fields, invocation.body, definition.resolved()[0].as_body(*arguments))
         except DroppedField as error:

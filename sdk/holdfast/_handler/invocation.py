@@ -101,7 +101,7 @@ class Invocation(msgspec.Struct, eq=False):
 
     @property
     def raw_headers(self) -> Sequence[pb.Header]:
-        return () if self.input is None else self.input.headers
+        return () if self.input is None else self.input.headers[:]  # A list is faster to iterate over.
 
     @property
     def headers(self) -> Mapping[str, str]:

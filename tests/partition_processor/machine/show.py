@@ -20,7 +20,7 @@ from holdfast_partition_processor.model.command import (
     ResponseSink,
     Target,
 )
-from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Waiting
+from holdfast_partition_processor.model.invocation import Extras, Invocation, LastFailure, Waiting
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import endpoint_pb2 as ep
@@ -41,6 +41,7 @@ _HIDDEN_FIELDS = {
     "by",
     "incarnation",
     "origin",
+    "extras",
     "input_digest",
     "last_progress_ms",
     "execute_at_ms",
@@ -202,7 +203,7 @@ class Formatter:
         if isinstance(row, Invocation):
             shown = [
                 f"{field}={self._value(getattr(row, field))}"
-                for field in row.__struct_fields__
+                for field in (*row.__struct_fields__, *Extras.__struct_fields__)
                 if field not in _HIDDEN_FIELDS
                 and (getattr(row, field) if before is None else _differ(row, before, field))
             ]

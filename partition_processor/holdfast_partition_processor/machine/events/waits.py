@@ -65,7 +65,7 @@ def await_event(
     """Append an AwaitEvent command to the journal, and send the wait to its topic."""
     is_private = _resolved(frame).is_private
     update.append_command(context, frame.type, frame.body)
-    update.row = replace(update.row, awaits_events=True, is_private=is_private)
+    update.row = update.row.with_extras(awaits_events=True, is_private=is_private)
     context.send(_wait(context, update.row, message, context.now_ms))
 
 
@@ -164,7 +164,7 @@ def withdraw_all(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def register_copied(context: ApplyContext, old: Invocation, new: InvocationUpdate) -> None:
     """Wait again for the events that a copy of a part of the journal of ``old`` waits for."""
-    new.row = replace(new.row, awaits_events=True, is_private=old.is_private)
+    new.row = new.row.with_extras(awaits_events=True, is_private=old.is_private)
     for message, _ in _open_waits(context, new):
         context.send(_wait(context, new.row, message, context.now_ms))
 

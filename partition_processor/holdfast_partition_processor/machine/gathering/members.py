@@ -35,7 +35,7 @@ def join(context: ApplyContext, row: Invocation, input: bytes, stamp: Stamp | No
             awaited_by=row.sinks[0].caller if row.sinks else b"",
         )
     )
-    return replace(row, membership=Membership(gathering, now.number))
+    return row.with_extras(membership=Membership(gathering, now.number))
 
 
 def withdraw(context: ApplyContext, row: Invocation, cause: Failure) -> bool:

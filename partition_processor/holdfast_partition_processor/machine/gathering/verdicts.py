@@ -25,7 +25,7 @@ def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
         return  # A log may hold any command.
     match command.verdict:
         case Verdict.START:
-            update.row = replace(update.row, membership=replace(held, phase=MemberPhase.RELEASED))
+            update.row = update.row.with_extras(membership=replace(held, phase=MemberPhase.RELEASED))
             lifecycle.enter(context, update)
         case Verdict.SUPERSEDE:
             # A second cancellation would interrupt a run while it undoes its work.
@@ -33,11 +33,12 @@ def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
                 _supersede(context, update, replace(held, phase=MemberPhase.CANCELLING, other=command.other))
         case Verdict.TAKE:
             taken = replace(held, phase=MemberPhase.IN_BATCH, other=command.other)
-            update.save(context, Status.SCHEDULED, membership=taken)
+            update.row = update.row.with_extras(membership=taken)
+            update.save(context, Status.SCHEDULED)
         case Verdict.END:
             lifecycle.finish(context, update, None if command.failure else command.value, command.failure)
         case Verdict.ALONE:
-            update.row = replace(update.row, membership=None)
+            update.row = update.row.with_extras(membership=None)
             lifecycle.enter(context, update)
         case _:
             assert_never(command.verdict)
@@ -45,7 +46,7 @@ def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
 
 def _supersede(context: ApplyContext, update: InvocationUpdate, held: Membership) -> None:
     is_running = update.row.has_started and update.row.status is not Status.SCHEDULED  # After a reset it may be both.
-    update.row = replace(update.row, membership=held)
+    update.row = update.row.with_extras(membership=held)
     if is_running:
         signals.request_cancel(context, update, signals.CANCEL)
     else:

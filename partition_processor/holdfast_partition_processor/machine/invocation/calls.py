@@ -48,37 +48,46 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         context.reply(command.request, Outcome.INVALID, f"an invocation id has {INVOCATION_ID_BYTES} bytes")
         return
     update = load(context, command.id)
-    if update is not None and _is_duplicate_request(update, command):
+    if update is None:
+        _create(context, command)
+    elif _is_duplicate_request(update, command):
         _attach_to_existing(context, update, command, _ACCEPTED, DUPLICATE_REQUEST)
-        return
-    if update is not None and _is_repeated_by_restart(update, command):
-        update = _adopt(context, update, command.by_id)
-    elif update is not None and (
-        retention.is_expired(update.row, context.now_ms) or workflow_updates.is_of_replaced_run(context, update.row)
-    ):
+    elif _is_repeated_by_restart(update, command):
+        if (adopted := _adopt(context, update, command.by_id)) is None:
+            _create(context, command)
+        else:
+            _call_existing(context, adopted, command)
+    elif retention.is_expired(update.row, context.now_ms) or workflow_updates.is_of_replaced_run(context, update.row):
         retention.purge(context, update)
-        update = None
-    elif update is not None and command.reruns_failed and _may_be_replaced(context, update.row):
+        _create(context, command)
+    elif command.reruns_failed and _may_be_replaced(context, update.row):
         _replace_failed_run(context, update, command)
-        return
-    elif update is not None and command.follows_reset and update.row.by_id == command.by_id:
+    elif command.follows_reset and update.row.by_id == command.by_id:
         context.send(c.ResetCallee(update.id, command.by_id, command.sink))
-        return
-    if update is None and _waits_for_itself(context, command):
-        assert command.sink is not None
+    else:
+        _call_existing(context, update, command)
+
+
+def _create(context: ApplyContext, command: c.Invoke) -> None:
+    """Handle a call whose id is free."""
+    if command.sink is not None and _waits_for_itself(context, command.target, command.sink.caller):
         context.respond(command.sink, None, locks.self_deadlock(command.target))
-    elif update is None and command.target.type is _UPDATE:
+    elif command.target.type is _UPDATE:
         context.reply(command.request, _ACCEPTED)  # It may end at once, and its caller must be waiting by then.
         workflow_updates.accept(context, command)
-    elif update is None:
+    else:
         lifecycle.create(context, command)
         context.reply(command.request, _ACCEPTED)
-    elif retention.is_workflow(update.row) and command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
-        _repeat_scheduled_workflow(context, update, command)
-    elif retention.is_workflow(update.row):
-        _refuse_second_run(context, command)
-    else:
+
+
+def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.Invoke) -> None:
+    """Handle a call whose id stays in use."""
+    if not retention.is_workflow(update.row):
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+    elif command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
+        _repeat_scheduled_workflow(context, update, command)
+    else:
+        _refuse_second_run(context, command)
 
 
 def apply_refuse_call(context: ApplyContext, command: c.RefuseCall) -> None:
@@ -119,7 +128,7 @@ def _replace_failed_run(context: ApplyContext, failed: InvocationUpdate, command
     lifecycle.create(context, command, rerun_index=context.index)
     new = load(context, command.id)
     assert new is not None, "its row was just stored"
-    context.storage.put_invocation(new.sub, replace(new.row, replaced_run=copy_id))
+    context.storage.put_invocation(new.sub, new.row.with_extras(replaced_run=copy_id))
     context.reply(command.request, _ACCEPTED)
 
 
@@ -146,16 +155,14 @@ def _adopt(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> In
     return update
 
 
-def _waits_for_itself(context: ApplyContext, command: c.Invoke) -> bool:
+def _waits_for_itself(context: ApplyContext, target: c.Target, caller_id: bytes) -> bool:
     """Return whether an exclusive handler calls its own object and waits for the result, which is a deadlock.
 
     A handler at an HTTP endpoint is left to wait until it is cancelled, as Restate's SDKs expect.
     """
-    if command.sink is None or command.target.type is not _EXCLUSIVE:
+    if target.type is not _EXCLUSIVE or locks.holder(context, target) != caller_id:
         return False
-    if locks.holder(context, command.target) != command.sink.caller:
-        return False
-    caller = load(context, command.sink.caller)
+    caller = load(context, caller_id)
     return caller is None or not caller.row.protocol
 
 
@@ -215,7 +222,7 @@ def _note_failed_caller(context: ApplyContext, update: InvocationUpdate, sink: c
     row = update.row
     is_caller = row.by is c.InvokedBy.SERVICE and sink.caller == row.by_id
     if row.failure is not None and is_caller and context.format >= RESET_FORMAT:
-        update.row = replace(row, has_failed_its_caller=True)
+        update.row = row.with_extras(has_failed_its_caller=True)
         context.storage.put_invocation(update.sub, update.row)
 
 

@@ -60,8 +60,9 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     raw = HEADER.pack(MessageType.INPUT, 0, len(body)) + body
     if update.row.awaits_events:
         waits.withdraw_all(context, update)
+        update.row = update.row.with_extras(awaits_events=False)
     if context.format >= EVENTS_FORMAT:
-        update.row = replace(update.row, awaits_events=False, origin=update.row.events_since)
+        update.row = replace(update.row, origin=update.row.events_since)
     if update.sleeps:
         lifecycle.drop_sleeps(context, update)
     if update.row.list_bytes:

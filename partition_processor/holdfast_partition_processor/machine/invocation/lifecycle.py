@@ -102,19 +102,21 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         run = references.next_run(context, command.id)
     else:
         run = 0 if command.is_repeated else FIRST_RUN
-    row = Invocation(
-        id=command.id,
-        target=target,
-        status=status,
-        created_ms=context.now_ms,
-        modified_ms=context.now_ms,
-        by=command.by,
-        by_id=command.by_id,
-        sinks=() if command.sink is None else (command.sink,),
-        idempotency_key=command.idempotency_key,
-        execute_at_ms=command.execute_at_ms,
-        completion_retention_ms=command.completion_retention_ms,
-        journal_retention_ms=command.journal_retention_ms,
+    created_ms = modified_ms = context.now_ms
+    sinks = () if command.sink is None else (command.sink,)
+    row = Invocation(  # The required fields go by position: a call with more than 15 keywords is much slower.
+        command.id,
+        target,
+        status,
+        created_ms,
+        modified_ms,
+        command.by,
+        command.by_id,
+        sinks,
+        command.idempotency_key,
+        command.execute_at_ms,
+        command.completion_retention_ms,
+        command.journal_retention_ms,
         attempt=1 if runs else 0,
         journal_length=1,
         commands=1,
@@ -132,7 +134,7 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         origin=Origin(min(command.sent_ms, context.now_ms)) if command.sent_ms else None,
     )
     if run > FIRST_RUN:
-        row = replace(references.as_later_run(row, run), rerun_index=rerun_index)
+        row = references.as_later_run(row, run).with_extras(rerun_index=rerun_index)
     if command.attributes:
         add_to_index(context, row)
     if status is _LIMITED:
@@ -287,7 +289,7 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
     """Suspend until an awaited notification is in the journal, or start a new attempt if one already is."""
     note_detached_steps(update, may_run=False)
-    if update.row.holds or (update.row.flow is not None and update.row.flow.held):  # `is_under_holds`
+    if update.row.is_under_holds:
         hold_release.suspended(context, update)
     if update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
@@ -401,7 +403,7 @@ def finish(
     ``by_end`` is true if the result comes from the handler's own End frame.
     """
     row = update.row
-    if row.holds or (row.flow is not None and row.flow.held):  # `is_under_holds`
+    if (row.extras is not None or row.flow is not None) and row.is_under_holds:
         if not by_end:
             hold_release.await_detached_steps(context, update)
         hold_release.end_all(context, update)
@@ -434,18 +436,18 @@ def finish(
     context.actions.append(InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault))
     for sink in row.sinks:
         context.respond(sink, value, failure)
-    if row.updates:
+    if row.extras is not None and row.extras.updates:
         _fail_updates(context, update, failure)
     if row.status is not _INVOKED or update.sleeps > 0:
         drop_pending(context, update)
-    if row.awaits_events:
+    if row.extras is not None and row.extras.awaits_events:
         waits.withdraw_all(context, update)
     if row.list_bytes:
         list_reads.release(context, update)
     if (retention_ms := retention.retention_ms(row)) > 0:
         large_reads.drop_values(context, update)
         if failure is not None and context.format >= RESET_FORMAT and any(row.by_id == s.caller for s in row.sinks):
-            update.row = replace(update.row, has_failed_its_caller=row.by is InvokedBy.SERVICE)
+            update.row = update.row.with_extras(has_failed_its_caller=row.by is InvokedBy.SERVICE)
         update.save(
             context, _COMPLETED,
             completed_ms=context.now_ms, failure=failure, sinks=(), waiting=None, next_retry_ms=0,
@@ -477,7 +479,7 @@ def _fail_updates(context: ApplyContext, run: InvocationUpdate, cause: Failure |
     for update_id in run.row.updates:
         if (update := waiting_update(context, update_id)) is not None:
             finish(context, update, None, failure)
-    run.row = replace(run.row, updates=())
+    run.row = run.row.with_extras(updates=())
 
 
 def release_object(context: ApplyContext, object_group: bytes, invocation_id: bytes) -> None:

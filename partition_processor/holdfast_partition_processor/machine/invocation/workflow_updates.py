@@ -96,7 +96,7 @@ def deliver(context: ApplyContext, update: InvocationUpdate) -> None:
     else:
         if update.row.status is Status.SCHEDULED:
             update.save(context, Status.INBOXED)
-        run.row = replace(run.row, updates=(*run.row.updates, update.id))
+        run.row = run.row.with_extras(updates=(*run.row.updates, update.id))
         run.notify(context, _SIGNAL_KEY, MessageType.SIGNAL, signal)
         lifecycle.save_and_wake(context, run)
 
@@ -125,7 +125,7 @@ def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdat
     """End an update with its run's answer, unless it has ended in another way."""
     if message.update_id not in run.row.updates:
         return
-    run.row = replace(run.row, updates=tuple(each for each in run.row.updates if each != message.update_id))
+    run.row = run.row.with_extras(updates=tuple(each for each in run.row.updates if each != message.update_id))
     update = lifecycle.waiting_update(context, message.update_id)
     if update is None:
         return
@@ -152,7 +152,7 @@ def carry(context: ApplyContext, run: InvocationUpdate) -> list[pb.Notification]
     if not (run.row.updates or run.row.resets):
         return []
     waiting = tuple(each for each in run.row.updates if lifecycle.waiting_update(context, each) is not None)
-    run.row = replace(run.row, updates=waiting)
+    run.row = run.row.with_extras(updates=waiting)
     unanswered: dict[bytes, pb.Notification] = {}
     for _, frame in context.storage.scan(t.JOURNAL, run.sub):
         code, body = HEADER.unpack_from(frame.raw)[0], frame.raw[HEADER_BYTES:]

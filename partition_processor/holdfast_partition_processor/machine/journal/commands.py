@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
@@ -97,7 +98,7 @@ def apply_proposal(context: ApplyContext, update: InvocationUpdate, frame: Store
     update.complete_with_frame(context, number, result.frame)
     if update.steps:
         step_permits.release(context, update, number)
-    if update.row.holds:
+    if update.row.extras is not None and update.row.extras.holds:
         hold_release.step_ended(context, update, number)
     if update.row.failed_steps:
         step_failures.forget(context, update, number)
@@ -253,26 +254,27 @@ def call(
         execute_at_ms = 0
     else:
         sink, execute_at_ms = None, message.invoke_time
-    context.send(
-        Invoke(
-            id=callee,
-            target=resolved.target,
-            input=resolved.trace + encoded_headers + value_prefix(len(value)) + value,
-            by=_BY_SERVICE,
-            by_id=update.id,
-            sink=sink,
-            idempotency_key=_idempotency_key(message, resolved),
-            execute_at_ms=execute_at_ms,
-            completion_retention_ms=resolved.completion_retention_ms,
-            journal_retention_ms=resolved.journal_retention_ms,
-            flow=resolved.flow,
-            is_repeated=is_repeated,
-            deployment=resolved.deployment,
-            reruns_failed=resolved.reruns_failed,
-            follows_reset=bool(update.row.resets) and dropped_calls.take(context, update, callee),
-            start=None if resolved.start is None else _start(update, resolved, headers),
-        )
+    command = Invoke(
+        id=callee,
+        target=resolved.target,
+        input=resolved.trace + encoded_headers + value_prefix(len(value)) + value,
+        by=_BY_SERVICE,
+        by_id=update.id,
+        sink=sink,
+        idempotency_key=_idempotency_key(message, resolved),
+        execute_at_ms=execute_at_ms,
+        completion_retention_ms=resolved.completion_retention_ms,
+        journal_retention_ms=resolved.journal_retention_ms,
+        flow=resolved.flow,
+        is_repeated=is_repeated,
+        deployment=resolved.deployment,
+        reruns_failed=resolved.reruns_failed,
     )
+    if update.row.resets and dropped_calls.take(context, update, callee):
+        command = replace(command, follows_reset=True)
+    if resolved.start is not None:
+        command = replace(command, start=_start(update, resolved, headers))
+    context.send(command)
 
 
 def _start(caller: InvocationUpdate, resolved: ResolvedCall, headers: Sequence[pb.Header]) -> Invoke:

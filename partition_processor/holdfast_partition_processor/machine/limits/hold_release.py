@@ -42,7 +42,7 @@ CALLERS_MAX = 1_000
 def replace_hold(update: InvocationUpdate, old: Hold, new: Hold | None) -> None:
     """Replace one hold in the invocation's row, or remove it. The caller must `save`."""
     holds = (new if each is old else each for each in update.row.holds)
-    update.row = replace(update.row, holds=tuple([each for each in holds if each is not None]))
+    update.row = update.row.with_extras(holds=tuple([each for each in holds if each is not None]))
 
 
 def drop_timer(context: ApplyContext, invocation_id: bytes, hold: Hold) -> None:

@@ -71,7 +71,7 @@ def acquire(
     waits = bool(message.timeout_ms) or not message.HasField("timeout_ms")
     request = HoldRequest(end=message.indexes or INDEXES_MAX, waits=waits)
     hold = Hold(use.name, next_ticket(context), context.now_ms, number, request=request, expires_ms=expires_ms)
-    update.row = replace(update.row, holds=(*update.row.holds, hold))
+    update.row = update.row.with_extras(holds=(*update.row.holds, hold))
     context.send(_request(context, update, hold, use))
 
 
@@ -198,7 +198,7 @@ def apply_lend_hold(context: ApplyContext, command: c.LendHold) -> None:
     if update is None or update.row.status is Status.COMPLETED:
         hold_release.return_at_once(context, command.id, borrowed)
     elif not any((each.lender, each.ticket) == (command.lender, command.ticket) for each in update.row.holds):
-        update.row = replace(update.row, holds=(*update.row.holds, borrowed))
+        update.row = update.row.with_extras(holds=(*update.row.holds, borrowed))
         update.save(context, update.row.status)
 
 

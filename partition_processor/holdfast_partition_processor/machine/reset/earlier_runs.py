@@ -42,9 +42,8 @@ def keep(context: ApplyContext, row: Invocation) -> bytes:
     completed_ms = context.now_ms if is_paused else row.completed_ms
     retention_ms = context.now_ms - completed_ms + max(row.journal_retention_ms, RETENTION_MS_MIN)
     copy = replace(
-        row,
+        row.with_extras(earlier_run_of=row.id, holds=(), updates=()),
         id=copy_id,
-        earlier_run_of=row.id,
         status=Status.COMPLETED,
         failure=WAS_PAUSED if is_paused else row.failure,
         modified_ms=context.now_ms,
@@ -60,8 +59,6 @@ def keep(context: ApplyContext, row: Invocation) -> bytes:
         attributes=(),
         stream=None,
         sleeps=0,
-        holds=(),
-        updates=(),
         has_step_records=False,
     )
     storage.put_invocation(sub, copy)

@@ -130,7 +130,7 @@ def _reset(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deploy
         done_through=plan.done_through,
     )
     origin = waits.origin_after_reset(context, row, was_undone=bool(plan.run.undos_dropped_at(plan.cut)))
-    new_row = replace(_new_row(context, row, record, deployment), holds=old.row.holds, origin=origin)
+    new_row = replace(_new_row(context, row, record, deployment), origin=origin).with_extras(holds=old.row.holds)
     storage.put_invocation(old.sub, new_row)
     new = load(context, row.id)
     assert new is not None, "its row was just stored"
@@ -228,6 +228,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         stream=row.stream,
         flow=None if row.flow is None else replace(row.flow, held=held, expires_ms=0),
         input_digest=row.input_digest,
+    ).with_extras(
         membership=None if row.status is Status.COMPLETED else row.membership,
         resets=(*row.resets, record),
         replaced_run=row.replaced_run,

@@ -248,8 +248,9 @@ class Archiver:
     async def _find_end(self) -> None:
         """Read where the archive ends, and which snapshots it has."""
         group, run = (await self._shared.open_archive()).group(self._replica.partition), self._shared.threads.run
+        had_snapshots = bool(self.snapshots)  # The other task may store the first one during the listing.
         snapshots, newest = await run(group.snapshots), None
-        if self.snapshots and not snapshots:
+        if had_snapshots and not snapshots:
             logger.warning("backup of %s: its snapshots have vanished from %s, so no earlier time can be restored",
                            self._replica.name, group.archive.url)  # fmt: skip
             self._shared.gaps += 1

@@ -165,6 +165,27 @@ async def test_a_flush_fills_an_emptied_archive_again(leader):
         assert (leader.chunks(), leader.shared.gaps) == ([(1, 2)], 1)
 
 
+async def test_a_first_snapshot_that_is_stored_during_a_listing_has_not_vanished(leader):
+    is_storing, is_listed = asyncio.Event(), asyncio.Event()
+
+    async def run(work, *args):
+        if work.__name__ == "add_snapshot" and not is_storing.is_set():
+            is_storing.set()
+            leader.archiver.repair(0)
+            await is_listed.wait()
+        result = await InlineThreads().run(work, *args)
+        if work.__name__ == "snapshots" and is_storing.is_set() and not is_listed.is_set():
+            is_listed.set()
+            await until(lambda: leader.archiver.snapshots)
+        return result
+
+    async with leader.archiving():
+        leader.shared.threads.run = run
+        await is_listed.wait()
+        await leader.flush()
+        assert leader.shared.gaps == 0
+
+
 async def test_a_damaged_newest_snapshot_is_replaced(leader):
     leader.archive.add_entries(0, 1, b"1")
     leader.archive.damage(leader.group.snapshot_key(leader.archive.add_snapshot(0, 1)))

@@ -99,15 +99,22 @@ class Load:
             self.longest_seconds = max(self.longest_seconds, time.monotonic() - started)
 
     def run_on(self, release, kinds=("renewing", "waiting", "insured")):
-        """Wait until further orders have begun on ``release``, and then start sleepers and wait until they sleep."""
+        """Wait until each client's orders begin on ``release``, and then start sleepers and wait until they sleep.
 
-        def count():
+        An order that has lost its worker waits some seconds at a new version, for workers that may still connect. If
+        the day went on without its client, it would be moved from one new version to the next.
+        """
+        earlier = set(self.orders.copy())
+
+        def have_all_ordered():
             for client in self._clients:
                 assert not client.done(), client.exception()
-            return list(self.orders.values()).count(release)
+            new = [
+                order for order, began_on in self.orders.copy().items() if began_on == release and order not in earlier
+            ]
+            return len(new) >= self._size.orders and len({order.partition("/")[0] for order in new}) == CLIENTS
 
-        wanted = count() + self._size.orders
-        eventually(lambda: count() >= wanted, f"more orders on {release}")
+        eventually(have_all_ordered, f"orders of each client on {release}")
         for kind in kinds * self._size.sleepers:
             key = f"{kind}-{len(self.sleepers)}"
             self.sleepers[key] = kind
@@ -159,7 +166,7 @@ def play_the_day(fleet, load, node, releases):
     eventually(lambda: node.cli("status").code == 0, "nothing needs attention")
 
 
-@pytest.mark.slow(35)
+@pytest.mark.slow(45)
 @pytest.mark.timeout(900)
 @short_and_long("size", Size(1, 1, 4, 1, ("workers.grace=1s",)), Size(10, 2, 20, 2))
 def test_a_day_of_deployments_needs_no_operator(size, tmp_path):

@@ -114,6 +114,8 @@ WORKFLOW_MESSAGES_FORMAT = 4
 """Introduced updates, and signals that start a run or tell their sender whether they were delivered."""
 GATHERINGS_FORMAT = 4
 """Introduced debounce, batches and ``cancel_running``."""
+NAMESPACES_FORMAT = 4
+"""Introduced namespaces."""
 _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 

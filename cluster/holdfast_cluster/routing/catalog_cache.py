@@ -64,7 +64,9 @@ class CatalogCache:
         """Replace the catalog with the ``rows`` as of entry ``index`` of partition 0, unless they are older."""
         if index > self.index:
             self.index = index
-            self.catalog = Catalog.of(rows.deployments, self.catalog.defaults, rows.overrides, rows.limits, index)
+            self.catalog = Catalog.of(
+                rows.deployments, self.catalog.defaults, rows.overrides, rows.limits, index, rows.namespaces
+            )
             for changed in self.on_change:
                 changed()
 

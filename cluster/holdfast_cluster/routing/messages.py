@@ -26,6 +26,7 @@ from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Command, Deployment, Failure, HandlerOptions, Ingest, Invoke
 from holdfast_partition_processor.model.flow import LimitRule
+from holdfast_partition_processor.model.namespace import Namespace
 from holdfast_partition_processor.model.stream import StreamPart
 
 
@@ -140,15 +141,18 @@ class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):
     index: int
     rows: tuple[list[Deployment], dict[str, HandlerOptions]] | None = None
     limits: dict[str, LimitRule] = {}
+    namespaces: dict[str, Namespace] = {}
 
     @classmethod
     def of(cls, index: int, rows: CatalogRows | None) -> Self:
-        return cls(index) if rows is None else cls(index, (rows.deployments, rows.overrides), rows.limits)
+        return (
+            cls(index) if rows is None else cls(index, (rows.deployments, rows.overrides), rows.limits, rows.namespaces)
+        )
 
     def registered(self) -> CatalogRows:
         """Return the catalog's rows, which must be present."""
         assert self.rows is not None
-        return CatalogRows(*self.rows, self.limits)
+        return CatalogRows(*self.rows, self.limits, self.namespaces)
 
 
 class Administered(msgspec.Struct, frozen=True, array_like=True, tag=6):

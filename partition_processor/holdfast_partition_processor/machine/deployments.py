@@ -23,6 +23,7 @@ from holdfast_partition_processor.model.action import DeploymentsChanged, Outcom
 from holdfast_partition_processor.model.flow import LimitRule
 from holdfast_partition_processor.model.history import BACKUP_FORMAT, removed_key
 from holdfast_partition_processor.model.ids import schedule_id
+from holdfast_partition_processor.model.namespace import NO_RECORD, Namespace, PutNamespace
 from holdfast_partition_processor.model.tables import Storage
 
 CATALOG_PARTITION = 0
@@ -34,6 +35,7 @@ class CatalogRows(NamedTuple):
     deployments: list[c.Deployment]
     overrides: dict[str, c.HandlerOptions]
     limits: dict[str, LimitRule]
+    namespaces: dict[str, Namespace]
 
 
 def read_catalog_rows(storage: Storage) -> CatalogRows:
@@ -42,6 +44,7 @@ def read_catalog_rows(storage: Storage) -> CatalogRows:
         [row for _, row in storage.scan(t.DEPLOYMENTS, b"")],
         {sub.decode(): row for sub, row in storage.scan(t.OVERRIDES, b"")},
         {sub.decode(): row for sub, row in storage.scan(t.LIMIT_RULES, b"")},
+        {sub[1:].decode(): row for sub, row in storage.scan(t.NAMESPACES, b"")},
     )
 
 
@@ -127,6 +130,24 @@ def apply_put_document(context: ApplyContext, command: c.PutDocument) -> None:
         context.storage.delete(t.DOCUMENTS, b"", name)
     else:
         context.storage.put(t.DOCUMENTS, b"", name, command.content)
+    context.reply(command.request, Outcome.DONE)
+
+
+def apply_put_namespace(context: ApplyContext, command: PutNamespace) -> None:
+    if not _check_partition(context, command.request):
+        return
+    key = t.namespace_key(command.name)
+    if len(key) > t.DOCUMENT_NAME_BYTES_MAX:
+        context.reply(command.request, Outcome.INVALID, "the name is too long")
+        return
+    if (context.storage.get(t.NAMESPACES, b"", key) or NO_RECORD) != command.expected:
+        context.reply(command.request, Outcome.CONFLICT)
+        return
+    if command.record == NO_RECORD:
+        context.storage.delete(t.NAMESPACES, b"", key)
+    else:
+        context.storage.put(t.NAMESPACES, b"", key, command.record)
+    context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE)
 
 

@@ -23,6 +23,7 @@ from holdfast_partition_processor.machine.delivery import apply_ingest, apply_ou
 from holdfast_partition_processor.machine.deployments import (
     apply_configure,
     apply_put_document,
+    apply_put_namespace,
     apply_register,
     apply_remove,
     apply_set_limit_rule,
@@ -93,6 +94,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
 from holdfast_partition_processor.model.audit import RecordAudit
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
+from holdfast_partition_processor.model.namespace import PutNamespace
 from holdfast_partition_processor.model.tables import Storage
 
 
@@ -164,6 +166,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.RemoveDeployment: apply_remove,
     c.ConfigureService: apply_configure,
     c.PutDocument: apply_put_document,
+    PutNamespace: apply_put_namespace,
     c.PauseInvocation: apply_pause,
     c.ResumeInvocation: apply_resume,
     c.MoveInvocation: apply_move,

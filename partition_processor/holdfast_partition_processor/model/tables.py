@@ -33,6 +33,7 @@ OUTBOX              target partition u16     sequence u64                    Mes
 DEDUP               b""                      partition u16, or producer      highest sequence applied
 DEPLOYMENTS         b""                      deployment id                   Deployment
 OVERRIDES           b""                      service, or service/handler     HandlerOptions set by operators
+NAMESPACES          b""                      "/", name                       Namespace
 META                b""                      name                            counters, format, time of a pause
 SCHEDULES           b""                      schedule id                     Schedule
 LARGE_READS         sortable invocation id   index u32 of the command        index of the entry with the value
@@ -102,6 +103,7 @@ from holdfast_partition_processor.model.gathering import BatchItem, Member
 from holdfast_partition_processor.model.hold import Holder, LeftHold
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import Job, JobItem, JobPart
+from holdfast_partition_processor.model.namespace import Namespace
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.state_list import ListHead, ListItem
 from holdfast_partition_processor.model.stream import EmittedItems
@@ -273,6 +275,7 @@ OUTBOX: Table[Message] = Table("outbox", Message, Division.EMPTIED)
 DEDUP: Table[int] = Table("dedup", int, Division.CUSTOM)
 DEPLOYMENTS: Table[Deployment] = Table("deployments", Deployment, Division.CATALOG)
 OVERRIDES: Table[HandlerOptions] = Table("overrides", HandlerOptions, Division.CATALOG)
+NAMESPACES: Table[Namespace] = Table("namespaces", Namespace, Division.CATALOG)
 META: Table[int] = Table("meta", int, Division.CUSTOM)
 LARGE_READS: Table[int] = Table("large_reads", int, Division.GROUP_SORTABLE)
 FORMAT = b"format"
@@ -327,7 +330,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
     GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
-    RUN_COUNTS, PRODUCER_GAPS,
+    RUN_COUNTS, PRODUCER_GAPS, NAMESPACES,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)
@@ -413,6 +416,11 @@ def service_prefix(service: str) -> bytes:
     """Return the prefix of the groups of all keys of a service."""
     raw = service.encode()
     return len(raw).to_bytes(4, "big") + raw
+
+
+def namespace_key(name: str) -> bytes:
+    """Return the key in NAMESPACES. It has a prefix because a key can't be empty."""
+    return b"/" + name.encode()
 
 
 def attribute_group(name: str, text: str) -> bytes:

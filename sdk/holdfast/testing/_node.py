@@ -134,7 +134,9 @@ class EngineNode:
 
     def _set_deployments(self, rows: CatalogRows) -> None:
         version = self._processor.deployments_index
-        self._catalog = Catalog.of(rows.deployments, self._catalog.defaults, rows.overrides, rows.limits, version)
+        self._catalog = Catalog.of(
+            rows.deployments, self._catalog.defaults, rows.overrides, rows.limits, version, rows.namespaces
+        )
         self._processor.catalog_changed()
 
     # ------------------------------------------------------------ the interface for the driver

@@ -50,6 +50,7 @@ from holdfast_partition_processor.model.ids import (
 )
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
+from holdfast_partition_processor.model.namespace import Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
@@ -477,6 +478,12 @@ def _put_document(world: World, words: list[str]) -> c.PutDocument:
     return c.PutDocument(name, content[0].encode() if content else None, int(options.get("request", 0)))
 
 
+def _put_namespace(world: World, words: list[str]) -> c.PutNamespace:
+    """``put-namespace name 5 0`` changes the quota of running attempts to 5 from 0."""
+    name, new, expected = words
+    return c.PutNamespace(name, Namespace(Quotas(int(new))), Namespace(Quotas(int(expected))), 1)
+
+
 def _put_job(world: World, words: list[str]) -> c.PutJob:
     """``put-job name version state a b``, where a and b are the invocations that it names."""
     name, version, state, *named = words
@@ -522,6 +529,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "use": _use,
     "remove": _remove,
     "configure": _configure,
+    "put-namespace": _put_namespace,
     "put-document": _put_document,
     "pause": lambda world, words: c.PauseInvocation(*world.identified(words)),
     "resume": _resume,

@@ -17,6 +17,7 @@ from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest, N
 from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
+from holdfast_partition_processor.model.namespace import Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
@@ -268,6 +269,7 @@ commands = st.one_of(
     st.builds(c.SetVersionUse, st.tuples(st.tuples(texts, st.builds(c.VersionUse, small))), small, texts),
     st.builds(c.RemoveDeployment, texts, small),
     st.builds(c.ConfigureService, texts, st.builds(c.HandlerOptions, st.none() | numbers), small),
+    st.builds(c.PutNamespace, texts, st.builds(Namespace, st.builds(Quotas, small))),
     st.builds(c.PutDocument, texts, st.none() | bodies, small),
     st.builds(c.PauseInvocation, ids, small),
     st.builds(

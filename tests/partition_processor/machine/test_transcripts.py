@@ -61,6 +61,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.EndMany: "end-many ",
         c.DoMany: "do-many ",
         c.PutDocument: "put-document ",
+        c.PutNamespace: "put-namespace ",
         c.SetLimitRule: "set-limit ",
         c.TakeLimit: "take-limit ",
         c.LimitTaken: "limit-taken ",

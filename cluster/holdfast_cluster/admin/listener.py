@@ -127,8 +127,8 @@ class AdminHttp:
                 responder.refuse(404, f"there is no route {path.decode('latin-1')[:200]}; /openapi lists the routes")
         elif request.method not in (b"GET", b"HEAD"):
             responder.refuse(405, f"method {request.method.decode('latin-1')} is not allowed here, use GET")
-        elif path not in _FOR_ANY_TOKEN and (caller := http_caller(request)).services is not None:
-            responder.refuse(403, caller.needs_all_services(path.decode()))
+        elif path not in _FOR_ANY_TOKEN and not (caller := http_caller(request)).reaches_cluster:
+            responder.refuse(403, caller.needs_cluster(path.decode()))
         elif path == b"/ready":
             self._ready_for(request.target.partition(b"?")[2].decode("latin-1"), responder)
         else:

@@ -118,7 +118,7 @@ class Request(msgspec.Struct):
     head: Head | None = None
     """The cached head, shared by all requests that start with the same bytes."""
     caller: object = None
-    """The sender, if the listener's guard has checked a token."""
+    """The sender, if the listener's guard has checked a token or found a namespace."""
 
 
 JSON_TYPE = b"content-type: application/json\r\n"

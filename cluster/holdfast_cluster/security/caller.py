@@ -6,6 +6,16 @@ from collections.abc import Container
 
 import msgspec
 
+from holdfast_proto.namespaces import (
+    DEFAULT,
+    NAMESPACE_HEADER,
+    NAMESPACE_VARIABLE,
+    BadNamespace,
+    display_name,
+    local_name,
+    namespace_of,
+    parse_namespace,
+)
 from holdfast_proto.workers import covers
 
 ANONYMOUS = "anonymous"
@@ -14,41 +24,81 @@ HIDDEN = "(hidden)"
 """What a caller gets instead of a value that it may not see."""
 
 
+class ForbiddenNamespace(Exception):
+    """A request names a namespace that its token does not allow."""
+
+
 class Caller(msgspec.Struct, frozen=True):
     """The sender of a request whose token has been accepted."""
 
     name: str = ANONYMOUS
     """The name of the token."""
     services: tuple[str, ...] | None = None
-    """The services to which the caller is restricted: names, or prefixes that end in ``*``. None means all."""
+    """The services to which the caller is restricted: local names, or prefixes that end in ``*``. None means all."""
     payloads: bool = True
     """Whether the caller may see inputs, results, state and the other values that handlers work with."""
+    namespace: str = DEFAULT
+    """The one namespace in which the request acts; see `choose`."""
+    namespaces: tuple[str, ...] | None = None
+    """The namespaces that the token allows. None means all."""
+    is_tenant: bool = False
+    """Whether the token lists its namespaces, which excludes it from what belongs to the whole cluster."""
+
+    def choose(self, named: str | None) -> Caller:
+        """Return the caller of a request that has this namespace header. Raises BadNamespace or ForbiddenNamespace."""
+        if named is None:
+            if self.namespaces is not None and len(self.namespaces) > 1:
+                how = f"--namespace, {NAMESPACE_VARIABLE} or the header {NAMESPACE_HEADER}"
+                raise BadNamespace(f"{self._allowed_namespaces()}; choose one with {how}")
+            return self
+        namespace = parse_namespace(named)
+        if self.namespaces is not None and namespace not in self.namespaces:
+            raise ForbiddenNamespace(f"{self._allowed_namespaces()}, and may not use {named!r}")
+        return self if namespace == self.namespace else msgspec.structs.replace(self, namespace=namespace)
+
+    @property
+    def reaches_cluster(self) -> bool:
+        """Whether the caller may use what belongs to the whole cluster, such as nodes, metrics and public logs."""
+        return self.services is None and not self.is_tenant
 
     @property
     def is_restricted(self) -> bool:
         return self.services is not None or not self.payloads
 
     def covers(self, service: str) -> bool:
-        return self.services is None or covers(self.services, service)
+        """Return whether the service with this stored name is in the request's namespace, and allowed by the token."""
+        if namespace_of(service) != self.namespace:
+            return False
+        return self.services is None or covers(self.services, local_name(service))
 
     def owns(self, name: str, registered: Container[str]) -> bool:
-        """Return whether the caller may use a name that the whole cluster shares, such as a limit's or a producer's.
+        """Return whether the caller may use a stored name that a namespace shares, such as a limit's or a producer's.
 
         The names ``SERVICE`` and ``SERVICE/…`` belong to that service, and all others to none.
         """
         service = name.partition("/")[0]
-        return self.services is None or (service in registered and self.covers(service))
+        return self.covers(service) and (self.services is None or service in registered)
 
     def not_covered(self, service: str) -> str:
         """Return the refusal for a service that the caller has named. It does not reveal whether the service exists."""
-        return f"{self._restriction()}, and may not use {service[:80]!r}"
+        return f"{self._restriction()}, and may not use {local_name(service)[:80]!r}"
 
     def needs_all_services(self, what: str) -> str:
         """Return the refusal for something that does not belong to one service."""
         return f"{self._restriction()}; {what} needs a token for all services"
 
+    def needs_cluster(self, what: str) -> str:
+        """Return the refusal for something that belongs to the whole cluster."""
+        if not self.is_tenant:
+            return self.needs_all_services(what)
+        return f"{self._allowed_namespaces()}; {what} belongs to the whole cluster"
+
     def needs_payloads(self, what: str) -> str:
         return f"{what} is hidden from the token {self.name!r}, whose role sees no payloads"
+
+    def _allowed_namespaces(self) -> str:
+        names = [display_name(each) for each in self.namespaces or ()]
+        return f"the token {self.name!r} is limited to the namespace{'s' * (len(names) > 1)} {', '.join(names)[:200]}"
 
     def _restriction(self) -> str:
         return f"the token {self.name!r} is limited to {', '.join(self.services or ())[:200]}"

@@ -1,7 +1,8 @@
-"""Checks the tokens of HTTP and gRPC requests. If no tokens are configured, no guard is installed.
+"""Checks the tokens of HTTP and gRPC requests, and determines their namespace. Without tokens it does only the latter.
 
-A guard checks the permission of the token's role. It refuses a token that is limited to services, unless the handler
-has declared that it checks the services itself; such a handler gets the `Caller` from `http_caller` or `grpc_caller`.
+A guard checks the permission of the token's role. It refuses a token that is limited to services or namespaces, unless
+the handler has declared that it checks them itself; such a handler gets the `Caller` from `http_caller` or
+`grpc_caller`.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.message import Refused, Request, Responder, Screening
+from holdfast_cluster.http.message import Refused, Request, Responder, Screening, screen
 from holdfast_cluster.http.server_state import Handler
-from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_cluster.security.caller import ANYONE, Caller, ForbiddenNamespace
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
+from holdfast_proto.namespaces import NAMESPACE_HEADER, BadNamespace
 
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
+
+_NAMESPACE_HEADER = NAMESPACE_HEADER.encode()
 
 Needed = Permission | Callable[[Request], Permission]
 
@@ -30,11 +34,43 @@ def guard_http(
     handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes, checks_services: bool = False
 ) -> Handler:
     """Wrap a handler with the token check. ``open_targets`` need no token, nor do browsers' OPTIONS requests."""
-    return handler if tokens is None else _HttpGuard(handler, tokens, needed, open_targets, checks_services)
+    if tokens is None:
+        return _OpenGuard(handler)
+    return _HttpGuard(handler, tokens, needed, open_targets, checks_services)
 
 
 def http_caller(request: Request) -> Caller:
     return request.caller if isinstance(request.caller, Caller) else ANYONE
+
+
+def _in_namespace(caller: Caller, request: Request) -> Caller:
+    """Apply the request's namespace header, and remove it so that handlers don't see it. Raises Refused."""
+    named = request.headers.pop(_NAMESPACE_HEADER, None)
+    try:
+        return caller.choose(None if named is None else named.decode("latin-1"))
+    except BadNamespace as error:
+        raise Refused(400, str(error)) from None
+    except ForbiddenNamespace as error:
+        raise Refused(403, str(error)) from None
+
+
+class _OpenGuard(Screening):
+    """The guard of a node without tokens, where a request may name any namespace."""
+
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
+
+    def screen(self, request: Request) -> bool:
+        return screen(self._handler, request)
+
+    def __call__(self, request: Request, responder: Responder) -> None:
+        if _NAMESPACE_HEADER in request.headers:
+            try:
+                request.caller = _in_namespace(ANYONE, request)
+            except Refused as refused:
+                responder.refuse(refused.status, refused.message)
+                return
+        self._handler(request, responder)
 
 
 class _HttpGuard(Screening):
@@ -67,11 +103,12 @@ class _HttpGuard(Screening):
         raw = request.headers.pop(b"authorization", None)
         given = None if raw is None else raw.decode("latin-1")
         permission = needed if isinstance(needed, Permission) else needed(request)
-        caller = request.caller = tokens.admit(given, permission)
+        caller = tokens.admit(given, permission)
         if isinstance(caller, Refusal):
             raise Refused(caller.value[0], caller.message(permission))
-        if caller.services is not None and not self._checks_services:
-            raise Refused(403, caller.needs_all_services("this route"))
+        if not self._checks_services and not caller.reaches_cluster:
+            raise Refused(403, caller.needs_cluster("this route"))
+        request.caller = _in_namespace(caller, request)
         if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
             request.head.is_allowed = lambda: tokens.peek(given, permission) is caller
         return True
@@ -109,7 +146,7 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
     """Checks the token of each gRPC call. A streaming call is checked once, when it starts."""
 
     def __init__(
-        self, tokens: Tokens, permissions: Mapping[str, Permission], checks_services: Collection[str] = ()
+        self, tokens: Tokens | None, permissions: Mapping[str, Permission], checks_services: Collection[str] = ()
     ) -> None:
         """Both ``permissions`` and ``checks_services`` name a method by its path, ``/package.Service/Method``."""
         self._checks_services = checks_services
@@ -130,18 +167,29 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         handler, needed = await continuation(details), self.permission_for(details.method)
         if handler is None or needed is None:
             return handler
-        if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in details.invocation_metadata):
+        metadata = details.invocation_metadata
+        named = [str(value) for name, value in metadata if name == NAMESPACE_HEADER]
+        if self._tokens is None and not named:
+            return handler
+        if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in metadata):
             needed = Permission.OPERATE
-        given = next((value for name, value in details.invocation_metadata if name == "authorization"), None)
-        caller = self._tokens.admit(given if isinstance(given, str) else None, needed)
+        given = next((value for name, value in metadata if name == "authorization" and isinstance(value, str)), None)
+        caller = ANYONE if self._tokens is None else self._tokens.admit(given, needed)
         if isinstance(caller, Refusal):
             status, message = _STATUS[caller], caller.message(needed)
-        elif caller.services is None or needed is Permission.DESCRIBE or details.method in self._checks_services:
-            _CALLER.set(caller)
+        elif needed is Permission.DESCRIBE:
             return handler
+        elif caller.reaches_cluster or details.method in self._checks_services:
+            try:
+                _CALLER.set(caller.choose(",".join(named) if named else None))
+                return handler
+            except BadNamespace as error:
+                status, message = grpc.StatusCode.INVALID_ARGUMENT, str(error)
+            except ForbiddenNamespace as error:
+                status, message = grpc.StatusCode.PERMISSION_DENIED, str(error)
         else:
             status = grpc.StatusCode.PERMISSION_DENIED
-            message = caller.needs_all_services(details.method.rpartition(".")[2])
+            message = caller.needs_cluster(details.method.rpartition(".")[2])
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:

@@ -27,6 +27,7 @@ from pathlib import Path
 from secrets import token_urlsafe
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast_cluster.config.loading import parse_toml
 from holdfast_cluster.security.caller import Caller
@@ -37,6 +38,7 @@ from holdfast_cluster.security.permissions import (
     Permission,
     roles_with,
 )
+from holdfast_proto.namespaces import DEFAULT, BadNamespace, parse_namespace
 from holdfast_proto.text import Unreadable, read
 from holdfast_proto.workers import covers
 
@@ -57,17 +59,47 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Always has a time zone."""
     services: tuple[str, ...] | None = None
     """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
+    namespaces: tuple[str, ...] | None = None
+    """The namespaces to which the role is limited, as users write them, or ``*`` for all; see `caller_with`."""
 
     def covers(self, service: str) -> bool:
         return self.services is None or covers(self.services, service)
 
     def caller(self, name: str) -> Caller:
-        services = None if self.services is None or "*" in self.services else self.services
-        return Caller(name, services, payloads=self.role not in ROLES_WITHOUT_PAYLOADS)
+        return caller_with(name, self.role, self.services, self.namespaces)
 
     @property
     def has_expired(self) -> bool:
         return self.expires is not None and self.expires <= datetime.now(UTC)
+
+
+def caller_with(name: str, role: str, services: Sequence[str] | None, namespaces: Sequence[str] | None) -> Caller:
+    """Return the caller that has these checked rights, before its request has chosen a namespace.
+
+    Without a list of namespaces only an admin of all services may leave the default one, so that a new namespace is
+    closed to the tokens that exist.
+    """
+    patterns = None if services is None or "*" in services else tuple(services)
+    caller = Caller(name, patterns, payloads=role not in ROLES_WITHOUT_PAYLOADS)
+    if namespaces is None:
+        return caller if role == "admin" and patterns is None else replace(caller, namespaces=(DEFAULT,))
+    if "*" in namespaces:
+        return caller
+    allowed = tuple(dict.fromkeys(map(parse_namespace, namespaces)))
+    return replace(caller, namespace=allowed[0], namespaces=allowed, is_tenant=True)
+
+
+def check_namespaces(namespaces: Sequence[str] | None) -> None:
+    """Raise BadEntry unless a token can have this list of namespaces."""
+    if namespaces is None or list(namespaces) == ["*"]:
+        return
+    if not namespaces or "*" in namespaces:
+        raise BadEntry("name at least one namespace, or only * for all")
+    try:
+        for name in namespaces:
+            parse_namespace(name)
+    except BadNamespace as error:
+        raise BadEntry(str(error)) from None
 
 
 def check_services(role: str, services: Sequence[str] | None) -> None:
@@ -92,6 +124,10 @@ def check_entries(entries: Mapping[str, Entry]) -> None:
             check_services(entry.role, entry.services)
         except BadEntry as error:
             raise BadEntry(f"[{name}] services: {error}") from None
+        try:
+            check_namespaces(entry.namespaces)
+        except BadEntry as error:
+            raise BadEntry(f"[{name}] namespaces: {error}") from None
 
 
 def digest(token: str) -> str:

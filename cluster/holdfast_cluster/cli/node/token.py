@@ -25,10 +25,24 @@ from holdfast_cluster.security.permissions import ROLES
     metavar="NAME",
     help="Limit the token to this service, or to a prefix followed by *; repeatable.",
 )
+@click.option(
+    "--namespace",
+    "namespaces",
+    multiple=True,
+    metavar="NAME",
+    help="Limit the token to this namespace; repeatable. * allows all.  [default: default; all for an admin]",
+)
 @click.option("--file", "path", metavar="FILE", help="Add its entry to this file (security.tokens of the nodes).")
 @click.option("--expires", "expires_s", type=DurationType(), help="How long it is valid, like 90d.  [default: forever]")
 @dry_run_option
-def token(name: str, role: str, services: tuple[str, ...], path: str | None, expires_s: float | None) -> None:
+def token(
+    name: str,
+    role: str,
+    services: tuple[str, ...],
+    namespaces: tuple[str, ...],
+    path: str | None,
+    expires_s: float | None,
+) -> None:
     """Create a token for NAME, and print it. It can't be shown again.
 
     Nodes keep only a hash, in the TOML file that `security.tokens` names, and reload that file when it changes. Without
@@ -48,6 +62,7 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
       holdfast token prometheus --role read-only --file /etc/holdfast/tokens.toml
       holdfast token shop --role ingress --expires 90d
       holdfast token checkout-team --role operator --service cart --service 'checkout.*'
+      holdfast token testers --role operator --namespace staging
       holdfast token billing --role worker --service invoices --service 'billing.*'
     """
     from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
@@ -56,6 +71,7 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
         BadEntry,
         TokensError,
         add_entry,
+        check_namespaces,
         check_services,
         digest,
         make_token,
@@ -67,8 +83,13 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
         check_services(role, services or None)
     except BadEntry as error:
         raise CommandFailed(f"--service: {error}", USAGE) from None
+    try:
+        check_namespaces(namespaces or None)
+    except BadEntry as error:
+        raise CommandFailed(f"--namespace: {error}", USAGE) from None
     if is_dry_run():
         limit = f" for {', '.join(services)}" if services else ""
+        limit += f" in {', '.join(namespaces)}" if namespaces else ""
         print_dry_run(
             f"create a token with the role {role}{limit}" + (f" and add [{name}] to {path}" if path else ""),
             as_json=False,
@@ -78,6 +99,8 @@ def token(name: str, role: str, services: tuple[str, ...], path: str | None, exp
     entry = f'[{name}]\nrole = "{role}"\nsha256 = "{digest(secret)}"\n'
     if services:
         entry += f"services = {json.dumps(services)}\n"
+    if namespaces:
+        entry += f"namespaces = {json.dumps(namespaces)}\n"
     if expires_s is not None:
         entry += f"expires = {datetime.now(UTC) + timedelta(seconds=expires_s):%Y-%m-%dT%H:%M:%SZ}\n"
     if path is not None:

@@ -2097,6 +2097,7 @@ class CreateJobRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     FROM_STEP_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    REPEAT_FIELD_NUMBER: _builtins.int
     action: Global___Job.Action.ValueType
     created_before_ms: _builtins.int
     """From the preview, so that the filter selects no invocation that is newer than that."""
@@ -2112,6 +2113,8 @@ class CreateJobRequest(_message.Message):
     """As in ResetInvocationRequest."""
     force: _builtins.bool
     """As in ResetInvocationRequest."""
+    repeat: _builtins.bool
+    """For cancel, kill and pause: select again, also newer invocations, until no more are found."""
     @_builtins.property
     def filter(self) -> Global___JobFilter:
         """With search or where, at most 100,000 invocations may match."""
@@ -2133,10 +2136,11 @@ class CreateJobRequest(_message.Message):
         idempotency_key: _builtins.str = ...,
         from_step: _builtins.str = ...,
         force: _builtins.bool = ...,
+        repeat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_before_ms", b"created_before_ms", "deployment", b"deployment", "filter", b"filter", "force", b"force", "from_step", b"from_step", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "rate", b"rate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_before_ms", b"created_before_ms", "deployment", b"deployment", "filter", b"filter", "force", b"force", "from_step", b"from_step", "idempotency_key", b"idempotency_key", "ids", b"ids", "keep_through", b"keep_through", "rate", b"rate", "repeat", b"repeat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2265,6 +2269,7 @@ class Job(_message.Message):
     KEEP_THROUGH_FIELD_NUMBER: _builtins.int
     FROM_STEP_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    REPEAT_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
@@ -2284,10 +2289,11 @@ class Job(_message.Message):
     keep_through: _builtins.int
     from_step: _builtins.str
     force: _builtins.bool
+    repeat: _builtins.bool
     rate: _builtins.str
     state: Global___Job.State.ValueType
     problem: _builtins.str
-    """Why the job is waiting, or has failed."""
+    """Why the job is waiting, has failed, or has given up repeating."""
     total: _builtins.int
     done: _builtins.int
     skipped: _builtins.int
@@ -2320,6 +2326,7 @@ class Job(_message.Message):
         keep_through: _builtins.int = ...,
         from_step: _builtins.str = ...,
         force: _builtins.bool = ...,
+        repeat: _builtins.bool = ...,
         rate: _builtins.str = ...,
         state: Global___Job.State.ValueType = ...,
         problem: _builtins.str = ...,
@@ -2336,7 +2343,7 @@ class Job(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "repeat", b"repeat", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

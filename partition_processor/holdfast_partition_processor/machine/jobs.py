@@ -77,7 +77,7 @@ def apply_add_job_items(context: ApplyContext, command: AddJobItems) -> None:
     if (key := _key(context, command.job, command.request)) is None:
         return
     part = context.storage.get(t.JOB_PARTS, b"", key) or JobPart()
-    if part.stage is not PartStage.SELECTING:
+    if part.stage is not (PartStage.RUNNING if command.is_later_round else PartStage.SELECTING):
         context.reply(command.request, Outcome.CONFLICT)
         return
     total = part.progress.total
@@ -85,7 +85,7 @@ def apply_add_job_items(context: ApplyContext, command: AddJobItems) -> None:
         if context.storage.get(t.JOB_ITEMS, key, sub) is None:
             context.storage.put(t.JOB_ITEMS, key, sub, JobItem())
             total += 1
-    context.storage.put(t.JOB_PARTS, b"", key, JobPart(part.stage, JobProgress(total)))
+    context.storage.put(t.JOB_PARTS, b"", key, JobPart(part.stage, replace(part.progress, total=total)))
     context.reply(command.request, Outcome.DONE)
 
 

@@ -17,6 +17,8 @@ from enum import IntEnum
 import msgspec
 
 JOB_ID_BYTES_MAX = 64
+NO_CUTOFF_MS = 2**63 - 1
+"""The cut-off of a job that repeats."""
 FAILURES_MAX = 10
 """Failed items that a part and a job hold as examples."""
 
@@ -81,7 +83,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True):
     version: int = 1  # Counts the changes; see `PutJob`.
     state: JobState = JobState.SELECTING
     progress: JobProgress = JobProgress()
-    problem: str = ""  # Why the job is waiting, or has failed.
+    problem: str = ""  # Why the job is waiting, has failed, or has given up repeating.
     cancelled_by: str = ""
     ended_ms: int = 0
 
@@ -100,6 +102,7 @@ class AddJobItems(msgspec.Struct, frozen=True, array_like=True, tag=71):
     job: str
     ids: tuple[bytes, ...]
     request: int = 0
+    is_later_round: bool = False  # A job that repeats also adds to a part that is running.
 
 
 class AdvanceJobPart(msgspec.Struct, frozen=True, array_like=True, tag=72):

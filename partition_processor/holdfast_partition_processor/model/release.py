@@ -110,6 +110,8 @@ HOLDS_FORMAT = 4
 """Introduced holds, and `Flow.held`."""
 REFUSED_CALLS_FORMAT = 4
 """Introduced `ResolvedCall.refusal`."""
+REPEATING_JOBS_FORMAT = 4
+"""Introduced `AddJobItems.is_later_round`."""
 RESET_FORMAT = 4
 """Introduced resets, and new runs of failed workflows."""
 WORKFLOW_MESSAGES_FORMAT = 4
@@ -166,6 +168,8 @@ def required_format(command: c.Command) -> int:
             return GATHERINGS_FORMAT
         case c.Ingest(message=message):
             return required_format(message)
+        case AddJobItems(is_later_round=True):
+            return REPEATING_JOBS_FORMAT
         case c.RunJobItem(action=action) if action is not None:
             return max(3, required_format(action))
         case c.RestartInvocation(calls=calls):

@@ -300,7 +300,7 @@ commands = st.one_of(
     st.builds(c.ReleasePermits, ids, numbers, st.booleans()),
     st.builds(c.SetPartitionPaused, st.booleans(), small),
     st.builds(c.PutJob, jobs, bodies, small),
-    st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small),
+    st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small, st.booleans()),
     st.builds(c.AdvanceJobPart, texts, st.sampled_from(PartStage), small),
     st.builds(c.RunJobItem, texts, ids, numbers, job_actions, texts, small),
     st.builds(c.DeleteJob, texts, small),

@@ -25,12 +25,14 @@ class Action(NamedTuple):
     """The rpc that applies the action to one invocation."""
     statuses: tuple[str, ...]
     """The statuses that a filter without a status selects."""
+    stops_work: bool = False
+    """Whether the action is meant to leave nothing running, so that a job may repeat it."""
 
 
 ACTIONS = {
-    "CANCEL": Action("CancelInvocation", UNFINISHED),
-    "KILL": Action("KillInvocation", UNFINISHED),
-    "PAUSE": Action("PauseInvocation", ("ready", "running", "backing_off", "suspended")),
+    "CANCEL": Action("CancelInvocation", UNFINISHED, stops_work=True),
+    "KILL": Action("KillInvocation", UNFINISHED, stops_work=True),
+    "PAUSE": Action("PauseInvocation", ("ready", "running", "backing_off", "suspended"), stops_work=True),
     "RESUME": Action("ResumeInvocation", ("paused",)),
     "RESTART": Action("RestartInvocation", ("failed",)),
     "RESET": Action("ResetInvocation", ("failed",)),

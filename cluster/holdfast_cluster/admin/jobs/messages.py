@@ -41,6 +41,10 @@ def check_request(request: pb.CreateJobRequest, now_ms: int) -> None:
     check_step(request.from_step)
     if request.keep_through and action is not ACTIONS["RESTART"]:
         raise InvalidRequest("keep_through applies only to the action restart")
+    if request.repeat and not action.stops_work:
+        raise InvalidRequest("repeat applies only to the actions cancel, kill and pause")
+    if request.repeat and (has_listed_ids(request) or request.created_before_ms):
+        raise InvalidRequest("repeat can't be combined with ids, where, search or created_before_ms")
     rate_per_second(request)
     filter_of(request, now_ms)
 
@@ -114,6 +118,7 @@ def job_message(job: Job) -> pb.Job:
         keep_through=request.keep_through,
         from_step=request.from_step,
         force=request.force,
+        repeat=request.repeat,
         rate=request.rate,
         state=pb.Job.State.Value(job.state.name),
         problem=job.problem,

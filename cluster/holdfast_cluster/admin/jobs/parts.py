@@ -5,6 +5,7 @@ Each step does a few milliseconds of work and returns the position of the next o
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import TypeAlias
 
@@ -44,8 +45,14 @@ from holdfast_partition_processor.model.job import (
     JobProgress,
     PutJob,
 )
-from holdfast_partition_processor.model.release import COMMAND_FORMATS, RESET_FORMAT, UpgradeIncomplete
+from holdfast_partition_processor.model.release import (
+    COMMAND_FORMATS,
+    REPEATING_JOBS_FORMAT,
+    RESET_FORMAT,
+    UpgradeIncomplete,
+)
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.invocation_filter import InvocationFilter
 
 JOB_STEP = "JobStep"
 """The name of the request between nodes."""
@@ -64,6 +71,7 @@ class Select(msgspec.Struct, frozen=True, tag=True):
 
     job: Job
     start: bytes
+    previous_round_ms: int = 0  # When the previous round of a job that repeats began; 0 in the first round.
 
 
 class Submit(msgspec.Struct, frozen=True, tag=True):
@@ -111,6 +119,9 @@ class StepResult(msgspec.Struct, frozen=True):
     """The earliest wave of the items that were not due; 0 if there were none."""
     items: tuple[tuple[bytes, JobItem], ...] = ()
     knows_resets: bool = False  # With the time: whether all nodes do. A leader of an earlier release leaves it out.
+    knows_repeats: bool = False  # Likewise.
+    has_passed: bool = False
+    """Whether an invocation has both begun and ended since the previous round, and has matched in between."""
 
 
 _STEP_DECODER: msgspec.msgpack.Decoder[tuple[int, Step]] = msgspec.msgpack.Decoder(tuple[int, Step])
@@ -142,7 +153,11 @@ class JobParts:
             case ReadClock():
                 if behind := processor.behind(COMMAND_FORMATS[PutJob]):
                     raise NotUpgraded(str(UpgradeIncomplete(behind)))
-                return StepResult(time_ms=processor.clock_ms(), knows_resets=not processor.behind(RESET_FORMAT))
+                return StepResult(
+                    time_ms=processor.clock_ms(),
+                    knows_resets=not processor.behind(RESET_FORMAT),
+                    knows_repeats=not processor.behind(REPEATING_JOBS_FORMAT),
+                )
             case Select():
                 return await self._select(processor, step)
             case Submit(command=command):
@@ -163,18 +178,21 @@ class JobParts:
 
     async def _select(self, processor: PartitionProcessor, step: Select) -> StepResult:
         job, invoker = step.job, self._node.invokers.get(processor.partition)
-        conditions = filter_of(request_of(job), job.created_ms).conditions()
+        request = request_of(job)
+        selection = filter_of(request, job.created_ms)
+        conditions = selection.conditions()
         scanned, following = _scan(processor, t.INVOCATIONS, b"", step.start)
-        if request_of(job).action in (pb.Job.RESET, pb.Job.RESTART):
+        if request.action in (pb.Job.RESET, pb.Job.RESTART):
             scanned = [(sub, row) for sub, row in scanned if not row.earlier_run_of]
-        ids = tuple(
-            row.id
-            for _, row in scanned
-            if _is_within(job, processor.partition, row) and matches(conditions, row, invoker)
-        )
-        if ids:
-            await submit_command(processor, lambda number: AddJobItems(job.id, ids, number))
-        return StepResult(following, _progress(processor, job.id))
+        rows = [row for _, row in scanned if _is_within(job, processor.partition, row)]
+        found = [row for row in rows if matches(conditions, row, invoker) and not _has_item(processor, job, row)]
+        if request.repeat and request.action == pb.Job.KILL:  # Or they would start successors during a long selection.
+            processor.freeze([row.id for row in found if row.has_started and row.status is not Status.COMPLETED])
+        is_later_round = step.previous_round_ms > 0
+        if ids := tuple(row.id for row in found):
+            await submit_command(processor, lambda number: AddJobItems(job.id, ids, number, is_later_round))
+        has_passed = is_later_round and _has_passed(selection, rows, step.previous_round_ms)
+        return StepResult(following, _progress(processor, job.id), has_passed=has_passed)
 
     async def _run(self, processor: PartitionProcessor, step: Run) -> StepResult:
         job, request = step.job, request_of(step.job)
@@ -264,6 +282,17 @@ def _pending(
 def _is_within(job: Job, partition: int, row: Invocation) -> bool:
     """Return whether the invocation existed when the job was created, and the creator's token covers its service."""
     return row.created_ms <= job.cutoffs_ms[partition] and Caller(services=job.services).covers(row.target.service)
+
+
+def _has_item(processor: PartitionProcessor, job: Job, row: Invocation) -> bool:
+    return processor.storage.get(t.JOB_ITEMS, job.id.encode(), t.sortable_id(row.id)) is not None
+
+
+def _has_passed(selection: InvocationFilter, rows: list[Invocation], since_ms: int) -> bool:
+    """Return `StepResult.has_passed`. A scan is no snapshot, so it can miss every link of a chain of short calls."""
+    ended = dataclasses.replace(selection, statuses=("completed",)).conditions()
+    recent = (row for row in rows if row.created_ms >= since_ms)
+    return "running" in selection.statuses and any(matches(ended, row, None) for row in recent)
 
 
 def _progress(processor: PartitionProcessor, job_id: str) -> JobProgress:

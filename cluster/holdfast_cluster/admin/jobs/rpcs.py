@@ -31,7 +31,7 @@ from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidR
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
-from holdfast_partition_processor.model.job import Job
+from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.invocation_filter import InvocationFilter
@@ -118,7 +118,7 @@ class JobRpcs:
     async def CreateJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.Job:
         """Start a job that applies an action to many invocations."""
         check_request(request, self._job_clock_ms())
-        cutoffs_ms = await self._read_clocks(for_reset=request.action == pb.Job.RESET)
+        cutoffs_ms = await self._read_clocks(request)
         created_ms, named = cutoffs_ms[CATALOG_PARTITION], list(request.ids)
         if not named and has_listed_ids(request):
             named = [row[0] for row in await self._select("id", filter_of(request, created_ms), caller)]
@@ -133,7 +133,7 @@ class JobRpcs:
             creator=caller.name,
             services=caller.services,
             created_ms=created_ms,
-            cutoffs_ms=cutoffs_ms,
+            cutoffs_ms=(NO_CUTOFF_MS,) * len(cutoffs_ms) if request.repeat else cutoffs_ms,
         )
         return await self._change_job(_Create(job, await _decode_ids(named)))
 
@@ -173,7 +173,7 @@ class JobRpcs:
         response.next_page_token = position.token() if position.partition < router.partitions else ""
         return response
 
-    async def _read_clocks(self, for_reset: bool) -> tuple[int, ...]:
+    async def _read_clocks(self, request: pb.CreateJobRequest) -> tuple[int, ...]:
         """Return the time of each partition. Raises NotUpgraded during a rolling upgrade, and Unavailable."""
         steps = [self._job_parts.step(each, ReadClock()) for each in range(self._job_node.router.partitions)]
         times = []
@@ -184,8 +184,10 @@ class JobRpcs:
                 raise _unselectable(partition, answer.message)
             if isinstance(answer, BaseException):
                 raise answer
-            if for_reset and not answer.knows_resets:
+            if request.action == pb.Job.RESET and not answer.knows_resets:
                 raise NotUpgraded("a reset needs every node of the cluster on the current release")
+            if request.repeat and not answer.knows_repeats:
+                raise NotUpgraded("a job that repeats needs every node of the cluster on the current release")
             times.append(answer.time_ms)
         return tuple(times)
 

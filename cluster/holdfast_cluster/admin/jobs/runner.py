@@ -9,6 +9,8 @@
 The runner holds nothing that matters: the items record what was done, so the next leader simply starts another runner.
 No action is applied before the selection is complete in all partitions. A kill or cancel passes over the pending items
 once for each of its waves (see `waves`), and other actions once.
+
+A job that repeats stays RUNNING for further *rounds*, each of which selects what is new and acts on it.
 """
 
 from __future__ import annotations
@@ -57,6 +59,16 @@ REPORT_SECONDS = 0.5
 """Interval at which the job's row gets new counts, and at which a waiting runner notices a cancellation."""
 SELECTION_DELAY_MS_MAX = 120_000
 """How long a selection may be held up. After that, the statuses are no longer those that the operator meant."""
+ROUND_REST_SECONDS = 0.25
+"""Pause before each later round, in which calls between partitions arrive."""
+QUIET_ROUNDS = 2
+"""Consecutive rounds that must find nothing, since one can miss a call that is on its way to another partition."""
+ROUNDS_MAX = 100
+"""Rounds after which a runner gives up, so that a forgotten job does not end a service's calls for ever."""
+KEEPS_ARRIVING = (
+    "matching invocations still arrive, so the job has stopped repeating; "
+    "stop their callers, or pause the service, and try again"
+)
 PAUSED = "the cluster was paused after this job was created; the job continues with `holdfast cluster resume`"
 
 
@@ -115,6 +127,8 @@ class JobRunner:
             if self._job.state is JobState.SELECTING:
                 await self._select()
             await self._act()
+            if self._request.repeat and not await self._repeat():
+                return JobState.COMPLETED, KEEPS_ARRIVING
         except _Cancelled:
             return JobState.CANCELLED, ""
         except _SelectionFailed as failure:
@@ -136,6 +150,24 @@ class JobRunner:
             return replace(job, state=JobState.RUNNING, progress=self._total()) if is_selecting else job
 
         self._job = await self._store.update(self._job.id, running)
+
+    async def _repeat(self) -> bool:
+        """Select and act in further rounds. Return whether they have stopped finding invocations."""
+        previous_ms, quiet_rounds = self._job.created_ms, 0
+        for _ in range(ROUNDS_MAX):
+            await asyncio.sleep(ROUND_REST_SECONDS)
+            started_ms = self._store.processor.clock_ms()
+            has_passed = any(await self._in_all_partitions(partial(self._select_again, previous_ms)))
+            if has_found := any(map(self._has_pending, self._partitions)):
+                await self._act()
+            previous_ms, quiet_rounds = started_ms, 0 if has_found or has_passed else quiet_rounds + 1
+            if quiet_rounds == QUIET_ROUNDS:
+                return True
+        return False
+
+    async def _select_again(self, previous_round_ms: int, partition: int) -> bool:
+        results = await self._pass(partition, partial(Select, self._job, previous_round_ms=previous_round_ms))
+        return any(each.has_passed for each in results)
 
     async def _add_listed(self, ids: bytes) -> None:
         waiting: dict[int, list[bytes]] = {partition: [] for partition in self._partitions}
@@ -171,8 +203,8 @@ class JobRunner:
         count = min(ITEMS_PER_STEP, COPIED_ENTRIES_PER_STEP // copied)
         if self._rate is not None:
             count = min(count, int(self._rate / 10))
-        later = await self._pass(partition, lambda start: Run(self._job, start, wave, max(1, count)))
-        return min(later, default=0)
+        results = await self._pass(partition, lambda start: Run(self._job, start, wave, max(1, count)))
+        return min((each.later_wave for each in results if each.later_wave), default=0)
 
     async def _renew_freeze(self) -> None:
         """Keep the invocations of a long kill frozen until it is their turn."""
@@ -199,26 +231,27 @@ class JobRunner:
             for task in tasks:
                 task.cancel()
 
-    async def _pass(self, partition: int, step_from: Callable[[bytes], Step]) -> set[int]:
-        """Carry out a step at each position in a partition, and return the later waves that they reported."""
+    async def _pass(self, partition: int, step_from: Callable[[bytes], Step]) -> list[StepResult]:
+        """Carry out a step at each position in a partition, and return the results."""
         start: bytes | None = b""
-        waves = set()
+        results = []
         while start is not None:
             result = await self._step(partition, step_from(start))
             start = result.next
-            waves.add(result.later_wave)
-        return waves - {0}
+            results.append(result)
+        return results
 
     async def _step(self, partition: int, step: Step) -> StepResult:
         """Carry out a step, and repeat it until it succeeds. Raises _Cancelled, _SelectionFailed, AdminError."""
         started_ms = self._store.processor.clock_ms()
+        may_fail = type(step) is Select and not step.previous_round_ms  # Nothing has been changed yet.
         try:
             while True:
                 answer = await self._attempt(partition, step)
                 if isinstance(answer, StepResult):
                     return answer
                 self._problems[partition] = answer
-                if type(step) is Select and self._store.processor.clock_ms() - started_ms > SELECTION_DELAY_MS_MAX:
+                if may_fail and self._store.processor.clock_ms() - started_ms > SELECTION_DELAY_MS_MAX:
                     raise _SelectionFailed(answer)
                 await asyncio.sleep(RETRY_SECONDS)
         finally:

@@ -50,6 +50,7 @@ class Operation:
     rpc: str
     statuses: tuple[str, ...]
     """The statuses that a filter without --status selects."""
+    stops_work: bool
     verb: str
     done: str
     """The past tense of `verb`."""
@@ -92,6 +93,13 @@ def job_options(function: F) -> F:
     return click.option("--rate", metavar="RATE", help="Most invocations per time, like 50/s or 600/m.")(function)
 
 
+def repeat_option(function: F) -> F:
+    """Add ``--repeat``, which `run` reads."""
+    return click.option(
+        "--repeat", is_flag=True, help="Keep going, also with newer invocations, until no more match the filters."
+    )(function)
+
+
 def run(
     operation: Operation, ids: tuple[str, ...], options: Mapping[str, Any], yes: bool, address: str, as_json: bool
 ) -> None:
@@ -102,11 +110,16 @@ def run(
     if bool(ids) == (selection != InvocationFilter()):
         raise CommandFailed(f"pass either the IDs of the invocations to {operation.verb}, or filters", USAGE)
     _check_rate(options["rate"])
-    needs_job = options["detach"] or options["rate"] is not None
+    repeats = options.get("repeat", False)
+    if repeats and (ids or selection.where):
+        raise CommandFailed("--repeat can't be combined with IDs or --where", USAGE)
+    needs_job = repeats or options["detach"] or options["rate"] is not None
     with connect(address) as node:
         selected: list[str] | None = list(dict.fromkeys(ids)) or None
         previewed_ms = now_ms()
-        if selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
+        if repeats and not dry_run:
+            _confirm_repeating(node, operation, selection, yes, as_json)
+        elif selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
             selected = _select(node, operation, selection, yes or dry_run, as_json)
         if dry_run:
             _report_dry_run(node, operation, ids, selected or [], as_json)
@@ -127,7 +140,40 @@ def run(
         else:
             selected = _select(node, operation, selection, True, as_json) if selected is None else selected
             tally = _run_waves(node, operation, selected)
-    _report(operation, tally, as_json)
+        try:
+            _report(operation, tally, as_json)
+        finally:
+            if operation.stops_work and not ids:
+                _report_remaining(node, operation, selection, tally)
+
+
+def _count(node: Connection, operation: Operation, selection: InvocationFilter) -> int:
+    matching = replace(selection, statuses=selection.statuses or operation.statuses)
+    return int(node.query(f"SELECT count(*) FROM sys_invocation{matching.where_clause()}")[1][0][0])
+
+
+def _confirm_repeating(
+    node: Connection, operation: Operation, selection: InvocationFilter, yes: bool, as_json: bool
+) -> None:
+    if yes:
+        return
+    if as_json:
+        raise CommandFailed("with --json, --repeat needs --yes", USAGE)
+    question = f"{operation.verb.capitalize()} the {_count(node, operation, selection):,} that match, and newer ones?"
+    if not click.confirm(question, err=True):
+        raise CommandFailed(f"nothing was {operation.done}", FAILED)
+
+
+def _report_remaining(node: Connection, operation: Operation, selection: InvocationFilter, tally: Tally) -> None:
+    """Warn if more invocations match than those whose handlers have yet to react."""
+    try:
+        remaining = _count(node, operation, selection)
+    except CommandFailed as error:
+        click.echo(printable(f"it is unknown whether invocations still match: {error.message}"), err=True)
+        return
+    if remaining > len(tally.appended):
+        subject = "1 invocation still matches" if remaining == 1 else f"{remaining:,} invocations still match"
+        click.echo(f"{subject}; --repeat keeps going until none does", err=True)
 
 
 def _check_rate(rate: str | None) -> None:
@@ -158,7 +204,11 @@ def _job_request(
 
     action = admin_pb2.Job.Action.Value(next(name for name, each in ACTIONS.items() if each.rpc == operation.rpc))
     request = admin_pb2.CreateJobRequest(
-        action=action, rate=options["rate"], idempotency_key=uuid4().hex, **operation.fields
+        action=action,
+        repeat=options.get("repeat"),
+        rate=options["rate"],
+        idempotency_key=uuid4().hex,
+        **operation.fields,
     )
     if selected is not None and (len(selected) <= IDS_MAX or not is_filtered):
         request.ids.extend(selected)
@@ -181,7 +231,8 @@ def _create_job(node: Connection, request: admin_pb2.CreateJobRequest, is_requir
     except grpc.RpcError as error:
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
             if is_required:
-                problem = "--rate and --detach need every node of the cluster on the current release"
+                subject = "--repeat needs" if request.repeat else "--rate and --detach need"
+                problem = f"{subject} every node of the cluster on the current release"
                 raise CommandFailed(f"{problem}; {NOTHING_CHANGED}", FAILED) from error
             return None
         failure, details = failure_of(error, node.address), error.details() or ""
@@ -195,6 +246,8 @@ def _create_job(node: Connection, request: admin_pb2.CreateJobRequest, is_requir
             warning = advice("the job may have been created, so check `holdfast jobs list` first")
             raise CommandFailed(f"{failure.message}; {warning}", failure.exit_code) from error
         raise failure from error
+    if request.repeat and not job.repeat:
+        raise CommandFailed(f"{job.id} runs only once, because this node's release does not know --repeat", FAILED)
     return job
 
 
@@ -220,6 +273,8 @@ def _follow_job(node: Connection, created: admin_pb2.Job, selected: list[str] | 
     order = {invocation_id: number for number, invocation_id in enumerate(selected or ())}
     tally = Tally()
     for item in sorted(jobs.items_of(node, created.id), key=lambda item: order.get(item.id, 0)):
+        if created.repeat and item.result == item.SKIPPED:
+            continue  # It has ended by itself, and the job has gone on to its successors.
         if item.status:
             tally.failed.append((item.id, _failure(node, item.status, item.message)))
             continue

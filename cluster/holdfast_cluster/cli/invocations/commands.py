@@ -287,6 +287,7 @@ def signal(
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
 @bulk_actions.job_options
+@bulk_actions.repeat_option
 @yes_option
 @dry_run_option
 @client_options
@@ -308,6 +309,7 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
 @bulk_actions.job_options
+@bulk_actions.repeat_option
 @yes_option
 @dry_run_option
 @client_options
@@ -353,6 +355,7 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @filter_options
 @bulk_actions.job_options
+@bulk_actions.repeat_option
 @yes_option
 @dry_run_option
 @client_options

@@ -178,6 +178,8 @@ def check_completed(job: admin_pb2.Job) -> None:
         raise CommandFailed(job.problem, UNAVAILABLE)
     if job.state == job.CANCELLED:
         raise CommandFailed(f"{job.id} was cancelled by {job.cancelled_by}: {_counts(job)}", FAILED)
+    if job.problem:
+        raise CommandFailed(f"{_counts(job)}; {job.problem}", FAILED)
 
 
 def items_of(node: Connection, job_id: str, result: str | None = None) -> Iterator[admin_pb2.JobItem]:
@@ -214,6 +216,7 @@ def _show(job: admin_pb2.Job, as_json: bool) -> None:
             ("deployment", job.deployment),
             ("keep through", str(job.keep_through or "")),
             ("rate", job.rate),
+            ("repeats", "until no more invocations match" if job.repeat else ""),
             ("state", _name(job, "state")),
             ("problem", job.problem),
             ("progress", _counts(job)),

@@ -1,0 +1,76 @@
+"""Stopping handlers that keep sending themselves."""
+
+import pytest
+
+from holdfast_cluster.admin.jobs import parts, runner
+from holdfast_cluster.routing.admin_error import Unavailable
+from holdfast_partition_processor.model.release import REPEATING_JOBS_FORMAT
+from tests.cluster.admin.live_node import live_node
+
+KILL = {"action": "kill", "filter": {"service": "orders"}, "repeat": True}
+
+
+@pytest.fixture
+async def live(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "ROUND_REST_SECONDS", 0.01)
+    monkeypatch.setattr(runner, "RETRY_SECONDS", 0.01)
+    async with live_node(tmp_path) as running:
+        yield running
+
+
+def after_acting(monkeypatch, arrive, times):
+    """Await ``arrive()`` after each of the first rounds in which a job has acted."""
+    act, rounds = runner.JobRunner._act, iter(range(1, times + 1))
+
+    async def acting(self):
+        await act(self)
+        if next(rounds, None):
+            await arrive()
+
+    monkeypatch.setattr(runner.JobRunner, "_act", acting)
+
+
+async def test_a_job_repeats_within_its_tokens_services_and_across_a_change_of_runner(live, monkeypatch):
+    async def arrive():
+        await live.delayed(2, "mail")
+        await live.delayed(1, "orders")
+        if live.statuses()["COMPLETED"] == 2:
+            raise Unavailable("the leader was lost")
+
+    after_acting(monkeypatch, arrive, 3)
+    job = await live.run_job("bob", **KILL | {"filter": {"handler": "fail"}})
+    assert (job["state"], job["repeat"], job["total"], job["done"], job["problem"]) == ("completed", True, 6, 6, "")
+    assert live.statuses() == {"COMPLETED": 6, "SCHEDULED": 3}
+
+
+async def test_the_command_says_what_still_matches_and_can_repeat(live, monkeypatch):
+    after_acting(monkeypatch, lambda: live.delayed(2), 3)
+    once = await live.cli("invocations", "kill", "--service", "orders", "--yes")
+    assert (once.code, "2 invocations still match" in once.err) == (0, True)
+    assert (await live.cli("invocations", "kill", "--service", "orders", "--repeat", input="n\n")).code == 1
+    repeated = await live.cli("invocations", "kill", "--service", "orders", "--repeat", input="y\n")
+    assert (repeated.code, "still match" in repeated.err) == (0, False)
+    assert live.statuses() == {"COMPLETED": 6}
+
+
+async def test_a_job_that_sees_only_the_ends_of_short_calls_does_not_report_success(live, monkeypatch):
+    step = parts.JobParts.step
+
+    async def too_late(self, partition, what):
+        if isinstance(what, parts.Select) and partition == 0:
+            await live.request("POST", "/orders/fail", "x", port=live.node.http.port)
+        return await step(self, partition, what)
+
+    monkeypatch.setattr(parts.JobParts, "step", too_late)
+    monkeypatch.setattr(runner, "ROUNDS_MAX", 4)
+    result = await live.cli("invocations", "kill", "--service", "orders", "--repeat", "--yes")
+    assert (result.code, "still arrive" in result.err) == (1, True)
+
+
+async def test_a_job_that_could_not_repeat_is_refused(live, monkeypatch):
+    named = {"filter": {}, "ids": list(await live.delayed(1))}
+    for change in ({"action": "restart"}, {"created_before_ms": 1}, {"filter": {"search": "x"}}, named):
+        assert (await live.request("POST", "/jobs", KILL | change))[0] == 400
+    monkeypatch.setattr(live.node.processors[1], "behind", lambda needed: ["n2"] * (needed >= REPEATING_JOBS_FORMAT))
+    assert (await live.request("POST", "/jobs", KILL))[0] == 501
+    assert await live.ok("GET", "/jobs") == {"jobs": []}

@@ -105,6 +105,7 @@ from holdfast_partition_processor.model.release import WORKER_ROSTER_FORMAT
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
+from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.session import Limits
 from holdfast_proto.text import format_address
 
@@ -152,7 +153,7 @@ class Node:
         self.processors: dict[int, PartitionProcessor] = {}
         self.invokers: dict[int, Invoker] = {}
         """The invoker of each partition that this node leads, or the last one if it no longer does."""
-        self.admission = Admission(self._backlog_ahead, _admission_options(config))
+        self.admission = Admission(self._backlog_ahead, _admission_options(config), self._is_at_backlog_quota)
         self.router = Router(config.node.partitions, alone=config.cluster.alone, admission=self.admission)
         self.deployments = CatalogCache(self.router, _defaults(config))
         self.deployments.on_change.append(self._notify_processors)
@@ -563,6 +564,12 @@ class Node:
     def _backlog_ahead(self, partition: int, command: Invoke) -> int:
         invoker = self.invokers.get(partition)
         return 0 if invoker is None else invoker.backlog_ahead(command)
+
+    def _is_at_backlog_quota(self, partition: int, command: Invoke) -> bool:
+        if not self.catalog.namespaces or (invoker := self.invokers.get(partition)) is None:
+            return False
+        namespace = namespace_of(command.target.service)
+        return 0 < self.catalog.namespace(namespace).quotas.backlog <= invoker.namespace_backlog(namespace)
 
     def _set_deployments(self, rows: CatalogRows) -> None:
         self.deployments.update(self.processors[CATALOG_PARTITION].deployments_index, rows)

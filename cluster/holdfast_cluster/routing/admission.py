@@ -2,9 +2,9 @@
 
 ::
 
-    request ─┬─ the service's backlog is full ─▶ refused with 429
+    request ─┬─ the backlog of the service or its namespace is full ─▶ refused with 429
              ├─ the budget is not spent ─▶ admitted
-             └─ held, in the service's queue ─▶ admitted with a later batch, round robin between services
+             └─ held, in the service's queue ─▶ admitted with a later batch, round robin by namespace and service
 
 A call needs several loop iterations, and an iteration handles everything that has arrived. Without a budget, a flood
 makes each iteration last for as long as thousands of requests take, and every other call waits several times that.
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
+from holdfast_proto.namespaces import namespace_of
 
 CYCLE_SECONDS = 0.03
 """The budget shrinks if requests were held for more CPU time than this before a batch, and grows otherwise. Elapsed
@@ -102,14 +104,22 @@ class Admission:
     """The admission control of one node, shared by the partitions that it leads.
 
     ``backlog_ahead`` takes a partition and a command, and returns how many new invocations would get a slot before it.
+    ``is_at_quota`` takes the same, and returns whether the backlog of the command's namespace has reached its quota.
     """
 
-    def __init__(self, backlog_ahead: Callable[[int, Invoke], int], options: AdmissionOptions) -> None:
+    def __init__(
+        self,
+        backlog_ahead: Callable[[int, Invoke], int],
+        options: AdmissionOptions,
+        is_at_quota: Callable[[int, Invoke], bool] = lambda partition, command: False,
+    ) -> None:
         self.refusals: dict[str, Refusals] = {}
         """The refusals of each service."""
         self._backlog_ahead = backlog_ahead
+        self._is_at_quota = is_at_quota
         self._options = options
-        self._held: dict[str, _HeldRequests] = {}  # By service, in round-robin order. No queue is empty.
+        self._held: dict[str, _HeldRequests] = {}  # By service. No queue is empty.
+        self._turns: dict[str, deque[str]] = {}  # Those services by namespace, both in round-robin order.
         self._budget = BUDGET_MAX
         self._remaining = BUDGET_MAX  # It is 0 while requests are held.
         self._cpu_seconds = 0.0  # The thread's CPU time at the latest batch, or when requests started to be held.
@@ -133,6 +143,8 @@ class Admission:
         if self._backlog_ahead(processor.partition, command) >= limit:
             reason = f"{limit} of its invocations wait to start in a partition (ingress.backlog_max)"
             self._refuse_if_new(processor, command, reason)
+        if self._is_at_quota(processor.partition, command):
+            self._refuse_if_new(processor, command, "its namespace has reached its backlog quota in a partition")
 
     def try_admit(self, processor: PartitionProcessor, command: Invoke) -> bool:
         """Return whether the command may be submitted now; if not, the caller must `hold` it. Raises Overloaded."""
@@ -154,6 +166,7 @@ class Admission:
                 self._cpu_seconds = time.thread_time()
                 asyncio.get_running_loop().call_soon(self._release_when_ready)
             requests = self._held[service] = _HeldRequests()
+            self._turns.setdefault(namespace_of(service), deque()).append(service)
         elif requests.backlog.ahead_of(priority, key) >= self._options.held_max or requests.bytes >= HELD_BYTES_MAX:
             self._refuse_if_new(processor, command, "its requests arrive faster than a node can accept them")
         requests.add(_Held(admit, processor, priority, key, len(command.input)))
@@ -188,14 +201,19 @@ class Admission:
         self._release()
 
     def _release(self) -> None:
-        """Spend a new budget on held requests, round robin between services."""
+        """Spend a new budget on held requests, round robin between namespaces and between the services of each."""
         admitted: list[_Held] = []
         while self._held and len(admitted) < self._budget:
-            service = next(iter(self._held))
-            requests = self._held.pop(service)
+            namespace = next(iter(self._turns))
+            services = self._turns.pop(namespace)
+            requests = self._held[services[0]]
             admitted.append(requests.take())
             if requests.queue:
-                self._held[service] = requests
+                services.rotate(-1)
+            else:
+                del self._held[services.popleft()]
+            if services:
+                self._turns[namespace] = services
         self._remaining = self._budget - len(admitted)
         self._applied_at_release = {(held.processor, held.processor.applied_index) for held in admitted}
         if self._held:

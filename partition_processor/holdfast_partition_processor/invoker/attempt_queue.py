@@ -7,7 +7,7 @@
 
 An attempt that expires, is cancelled or comes under other limits before it is sent is withdrawn.
 
-A free slot goes to the waiting service that holds the fewest, so slow handlers can't crowd out fast ones. Within a
+`slots` chooses the service that gets a free slot, such that slow handlers can't crowd out fast ones. Within a
 service, invocations that have already run go first. The others follow by priority and fairness key, because attempts
 whose steps wait for permits hold their slots, and the order of the limit's queue would otherwise be lost here. Within
 one priority and key, the calls of handlers and schedules go before new work from clients.
@@ -16,8 +16,8 @@ one priority and key, the calls of handlers and schedules go before new work fro
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder,
 from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, EXPIRED
 from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, FromInvoker, GiveUp, WithdrawAttempt
+from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
@@ -54,7 +55,7 @@ class QueueReading(NamedTuple):
 class AttemptQueue:
     """Starts queued attempts when slots become free, or when their app invites them.
 
-    ``attempts`` has all unfinished attempts, and ``slots_held`` the number of slots of each service. ``has_slot``
+    ``attempts`` has all unfinished attempts, and ``next_service`` chooses among the waiting ones. ``has_slot``
     returns whether a service may start an attempt. ``withdraw`` abandons an attempt and submits a command.
     """
 
@@ -64,7 +65,7 @@ class AttemptQueue:
         catalog: Callable[[], Catalog],
         capacity: AppCapacity,
         attempts: Mapping[bytes, Attempt],
-        slots_held: Mapping[str, int],
+        next_service: Callable[[Collection[str]], str],
         has_slot: Callable[[str], bool],
         start: Callable[[Attempt, Session | None], None],
         withdraw: Callable[[Attempt, str, FromInvoker], None],
@@ -73,12 +74,13 @@ class AttemptQueue:
         """The lanes that wait for a slot, by service in round-robin order. No lane is empty."""
         self.backlogs = defaultdict[str, Backlog](Backlog)
         """By service, the queued attempts that are new work from clients."""
+        self.namespace_backlogs = Counter[str]()
         self.may_expire = False
         """Whether any attempt of this term has had an expiry or a deadline. Until then `expire_unsent` has no work."""
         self._lanes: dict[LaneKey, Lane] = {}
         self._gates: dict[Lane, Gate] = {}  # For the lanes that are not in `waiting`.
         self._order = LaneOrder()
-        self._slots_held = slots_held
+        self._next_service = next_service
         self._host = host
         self._catalog = catalog
         self._capacity = capacity
@@ -101,6 +103,7 @@ class AttemptQueue:
         lane.add(attempt, returns=returns)
         if place.is_new_work:
             self.backlogs[key.service].add(place.priority, place.key)
+            self.namespace_backlogs[namespace_of(key.service)] += 1
 
     def discard(self, attempt: Attempt) -> None:
         """Stop counting a queued attempt, because it starts or is abandoned."""
@@ -109,6 +112,7 @@ class AttemptQueue:
         assert place is not None
         if place.is_new_work:
             self.backlogs[lane.key.service].remove(place.priority, place.key)
+            self.namespace_backlogs[namespace_of(lane.key.service)] -= 1
         if not lane.length:
             del self._lanes[lane.key]
             self._stop_waiting(lane)
@@ -131,7 +135,7 @@ class AttemptQueue:
         self._is_advancing = True
         withdrawn = 0
         try:
-            while self.waiting and self._has_slot(service := min(self.waiting, key=self._slots_held.__getitem__)):
+            while self.waiting and self._has_slot(service := self._next_service(self.waiting)):
                 lanes = self.waiting[service] = self.waiting.pop(service)
                 lane = self._order.choose(lanes)
                 if service in self._capacity.gates and (gate := self._capacity.find(self.gate_of(lane))) is not None:
@@ -143,6 +147,11 @@ class AttemptQueue:
                     break
         finally:
             self._is_advancing = False
+
+    def review(self) -> None:
+        """Act on what changes without an event here: attempts expire, and quotas are raised."""
+        self.expire_unsent()
+        self.advance()
 
     def _start_first(self, lane: Lane, session: Session | None) -> bool:
         """Start or withdraw the lane's next attempt. Return whether it was started."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 
 from holdfast_log.runtime.scheduler import Timer
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_proto.namespaces import namespace_of
 
 POLL_INTERVAL_SECONDS = 0.05
 """An attempt without activity between two polls counts as idle."""
@@ -22,20 +23,20 @@ POLL_INTERVAL_SECONDS = 0.05
 class IdlePreemption:
     """Polls the attempts that hold a slot while others are queued.
 
-    ``is_full`` returns whether the queue is caused by a lack of slots, rather than by the log.
+    ``crowded`` returns the namespaces that lack slots. The attempts of others are left alone.
     """
 
     def __init__(
         self,
         active: Mapping[bytes, Attempt],
         queued: Callable[[], int],
-        is_full: Callable[[], bool],
+        crowded: Callable[[], set[str]],
         half_close: Callable[[Attempt], None],
         later: Callable[[float, Callable[[], None]], Timer],
     ) -> None:
         self._active = active
         self._queued = queued
-        self._is_full = is_full
+        self._crowded = crowded
         self._half_close = half_close
         self._later = later
         self._timer: Timer | None = None
@@ -58,14 +59,14 @@ class IdlePreemption:
             self._seen = {}
             return
         self.on_queued()
-        if self._is_full():
-            self._preempt(queued)
+        if crowded := self._crowded():
+            self._preempt(queued, crowded)
 
-    def _preempt(self, wanted: int) -> None:
+    def _preempt(self, wanted: int, namespaces: set[str]) -> None:
         """Ask up to ``wanted`` attempts that have had no activity since the previous poll to suspend."""
         seen, self._seen = self._seen, {}
         for attempt in list(self._active.values()):
-            if wanted and _may_be_idle(attempt):
+            if wanted and _may_be_idle(attempt) and namespace_of(attempt.invocation.target.service) in namespaces:
                 state = (attempt.invocation.attempt, attempt.activity, attempt.stored_bytes)
                 if seen.get(attempt.invocation.id) == state:
                     self._half_close(attempt)

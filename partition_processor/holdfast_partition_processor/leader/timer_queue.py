@@ -15,13 +15,18 @@ timer that is set meanwhile does not wait for it, unless it starts a delayed cal
 
 from __future__ import annotations
 
+from collections import Counter, deque
 from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
+from itertools import count
+from typing import NamedTuple
 
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.event import TOPIC_ID_BYTES
+from holdfast_partition_processor.model.flow import Limit
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 from holdfast_partition_processor.tables.errors import StoreCorrupted
+from holdfast_proto.namespaces import DEFAULT, namespace_of
 
 DUE_BYTES = 8
 READ_AHEAD_MS = 6_000
@@ -49,12 +54,23 @@ def due_ms_of(key: bytes) -> int:
     return int.from_bytes(key[:DUE_BYTES], "big")
 
 
+class _LimitGroup(NamedTuple):
+    """Stands in for the service of a limit. A template's limits, however many, share their numbers."""
+
+    namespace: str
+    declared: Limit
+
+
 class _Queue:
     """The timers of one service."""
 
-    __slots__ = ("heap", "horizon")
+    __slots__ = ("heap", "horizon", "namespace")
 
-    def __init__(self) -> None:
+    def __init__(self, service: Hashable) -> None:
+        if isinstance(service, _LimitGroup):
+            self.namespace = service.namespace
+        else:
+            self.namespace = namespace_of(service) if isinstance(service, str) else DEFAULT
         self.heap: list[bytes] = []  # Keys of TIMERS, all below the horizon.
         self.horizon: bytes | None = None  # Its timers from this key on are only in the table.
 
@@ -68,6 +84,8 @@ class TimerQueues:
         self._page_rows = max(1, min(READ_AT_ONCE, in_memory // 4))
         self._work: dict[Hashable, _Queue] = {}  # By service, in round-robin order.
         self._cleanup: dict[Hashable, _Queue] = {}
+        self._last_turns = Counter[str]()  # By namespace.
+        self._turn_numbers = count(1)
         self._held: set[bytes] = set()  # The keys in all heaps.
         self._cursor: bytes | None = b""  # The rows from this key on have not been read; None if there are none.
         self._reach_ms = 0  # No timer that is due later has been read.
@@ -99,20 +117,32 @@ class TimerQueues:
         return due_ms + -due_ms % CLEANUP_RANGE_MS if cleanup and self._is_cleanup_frequent() else due_ms
 
     def take_due(self, now_ms: int, *, cleanup: bool) -> Iterator[bytes]:
-        """Remove and yield the keys of due timers, one of each service in turn. The next call continues the round."""
+        """Remove and yield the keys of due timers. Namespaces take turns, and so do the services within each.
+
+        The next call continues the round. No timer may be added or read during the iteration.
+        """
         queues = self._cleanup if cleanup else self._work
         if cleanup and self._is_cleanup_frequent():
             now_ms -= now_ms % CLEANUP_RANGE_MS
         end = (now_ms + 1).to_bytes(DUE_BYTES, "big")
-        services = list(queues)
-        while services := [each for each in services if each in queues and (h := queues[each].heap) and h[0] < end]:
-            for service in services:
-                queue = queues.pop(service)
-                key = heappop(queue.heap)
-                self._held.remove(key)
-                if queue.heap or queue.horizon is not None:
-                    queues[service] = queue
-                yield key
+        due: dict[str, deque[Hashable]] = {}
+        for service, queue in queues.items():
+            if queue.heap and queue.heap[0] < end:
+                due.setdefault(queue.namespace, deque()).append(service)
+        turns = deque(due[each] for each in sorted(due, key=self._last_turns.__getitem__))
+        while turns:
+            services = turns.popleft()
+            queue = queues.pop(service := services.popleft())
+            key = heappop(queue.heap)
+            self._held.remove(key)
+            self._last_turns[queue.namespace] = next(self._turn_numbers)
+            if queue.heap or queue.horizon is not None:
+                queues[service] = queue
+            if queue.heap and queue.heap[0] < end:
+                services.append(service)
+            if services:
+                turns.append(services)
+            yield key
 
     def _is_cleanup_frequent(self) -> bool:
         return sum([len(queue.heap) for queue in self._cleanup.values()]) >= FREQUENT_CLEANUP_TIMERS
@@ -182,7 +212,7 @@ class TimerQueues:
             service: Hashable = _ANY_SERVICE  # Nearly every invocation has such a timer, so it must be cheap.
         else:
             service = _service_of(self._storage, key[DUE_BYTES:])
-        queue = queues.get(service) or queues.setdefault(service, _Queue())
+        queue = queues.get(service) or queues.setdefault(service, _Queue(service))
         if queue.horizon is None or key < queue.horizon:
             heappush(queue.heap, key)
             self._held.add(key)
@@ -213,9 +243,8 @@ def _service_of(storage: Storage, timer: bytes) -> Hashable:
             schedule = storage.get(t.SCHEDULES, b"", subject)
             return schedule and schedule.spec.target.service
         if kind == TimerKind.LIMIT:
-            # A limit has no service. Its numbers stand in for one: a template's limits, however many, share them.
             limit = storage.get(t.LIMITS, b"", subject)
-            return limit and limit.declared
+            return limit and _LimitGroup(namespace_of(limit.name), limit.declared)
         if kind == TimerKind.EVENT_TIMEOUT:
             wait = storage.get(t.EVENT_WAITS, subject[:TOPIC_ID_BYTES], timer[1 + TOPIC_ID_BYTES :])
             return wait and wait.service

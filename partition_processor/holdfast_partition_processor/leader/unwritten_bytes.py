@@ -15,6 +15,7 @@ from typing import NamedTuple
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Command, EditState, Ingest, InvocationResponse, Invoke
 from holdfast_partition_processor.tables.write_back import Store
+from holdfast_proto.namespaces import namespace_of
 
 CHARGED_BYTES_MIN = 4_096
 """Smaller commands are charged only as excess, and then with this size, which covers the rows that they cause."""
@@ -35,7 +36,7 @@ class UnwrittenBytes:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._by_service = Counter[str]()
-        self._excess_bytes = 0
+        self._excess_bytes = Counter[str]()  # By namespace.
         self._applied: deque[tuple[int, Charge]] = deque()  # With an index at or after that of the command's entry.
 
     def allows_excess(self, command: Command, size: int, limit: int) -> bool:
@@ -43,14 +44,17 @@ class UnwrittenBytes:
         self._release_written()
         share, size = limit // SHARES, max(size, CHARGED_BYTES_MIN)
         bound = limit if size < share else limit // 2  # Large commands must leave room for small ones.
-        return self._excess_bytes + size <= bound and self._by_service[self._service_of(command, size)] < share
+        service = self._service_of(command, size)
+        if (namespace := namespace_of(service)) and self._excess_bytes[namespace] >= bound // 2:
+            return False  # However many services it has, it must leave room for other namespaces.
+        return self._excess_bytes.total() + size <= bound and self._by_service[service] < share
 
     def charge(self, command: Command, size: int, *, is_excess: bool) -> Charge:
         """Charge a command that was accepted. Either `applied` or `release` must follow."""
         self._release_written()
         charge = Charge(self._service_of(command, size), max(size, CHARGED_BYTES_MIN), is_excess)
         self._by_service[charge.service] += charge.bytes
-        self._excess_bytes += charge.bytes if is_excess else 0
+        self._excess_bytes[namespace_of(charge.service)] += charge.bytes if is_excess else 0
         return charge
 
     def applied(self, charge: Charge, index: int) -> None:
@@ -58,7 +62,7 @@ class UnwrittenBytes:
         self._applied.append((index, charge))
 
     def release(self, charge: Charge) -> None:
-        self._excess_bytes -= charge.bytes if charge.is_excess else 0
+        self._excess_bytes[namespace_of(charge.service)] -= charge.bytes if charge.is_excess else 0
         self._by_service[charge.service] -= charge.bytes
         if not self._by_service[charge.service]:
             del self._by_service[charge.service]

@@ -12,6 +12,7 @@ from holdfast_cluster.routing.admission import BUDGET_MAX, BUDGET_MIN, Admission
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_partition_processor.model.flow import Flow
+from holdfast_proto.namespaces import qualify
 from tests.waiting import until
 
 
@@ -105,3 +106,13 @@ async def test_the_next_batch_waits_for_the_log_but_not_for_ever(monkeypatch) ->
     assert bench.admission.held
     monkeypatch.setattr(module, "LOG_WAIT_SECONDS_MAX", 0.001)
     await until(lambda: not bench.admission.held)
+
+
+async def test_a_namespace_gets_half_of_the_budget_however_many_services_the_other_floods() -> None:
+    bench = Bench()
+    for number in range(100):
+        bench.offer("flood", qualify("staging", f"s{number}"), count=10)
+    bench.offer("quiet", "shop", count=50)
+    await bench.drain()
+    assert bench.admitted[BUDGET_MAX : BUDGET_MAX + 100] == ["flood", "quiet"] * 50
+    assert len(bench.admitted) == 1_050

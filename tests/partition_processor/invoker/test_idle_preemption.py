@@ -18,7 +18,7 @@ class Attempt(SimpleNamespace):
 
     def __init__(self, number: int, *, works: bool) -> None:
         super().__init__(
-            invocation=SimpleNamespace(id=number.to_bytes(24, "big"), attempt=1),
+            invocation=SimpleNamespace(id=number.to_bytes(24, "big"), attempt=1, target=SimpleNamespace(service="s")),
             phase=Phase.OPEN, half_closed=False, activity=0, stored_bytes=0, submitted_bytes=0, has_open_step=works,
         )  # fmt: skip
 
@@ -34,7 +34,7 @@ def test_idle_attempts_are_asked_to_suspend_at_the_second_poll() -> None:
     def later(_: float, poll: Any) -> Any:
         polls.append(poll)
 
-    preemption = IdlePreemption(attempts, lambda: QUEUED, lambda: True, asked.append, later)
+    preemption = IdlePreemption(attempts, lambda: QUEUED, lambda: {""}, asked.append, later)
     preemption.on_queued()
     polls.pop()()
     assert asked == [], "they may have started just now"

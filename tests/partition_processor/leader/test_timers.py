@@ -29,6 +29,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_proto.namespaces import qualify
 from tests.partition_processor.leader.fakes import loop_iterations
 from tests.waiting import until
 
@@ -367,3 +368,17 @@ async def test_no_timer_is_lost_or_early_and_each_services_delayed_calls_keep_th
         take(9, cleanup=False)
         take(9, cleanup=True)
     assert not f.left()
+
+
+async def test_namespaces_take_turns_across_batches_however_many_services_they_have() -> None:
+    f = Fixture()
+    for number in range(100):
+        f.put(1_000, f.timer_of(qualify("staging", f"s{number}"), TimerKind.SLEEP))
+    quiet = {f.timer_of("shop", TimerKind.SLEEP) for _ in range(10)}
+    for each in quiet:
+        f.put(1_001, each)
+    queues = TimerQueues(f.storage, IN_MEMORY)
+    read_all(queues, 1_001)
+    taken = [next(queues.take_due(1_001, cleanup=False)) for _ in range(10)] + [*queues.take_due(1_001, cleanup=False)]
+    assert {key[8:] for key in taken[1:20:2]} == quiet
+    assert len(taken) == 110

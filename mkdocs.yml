@@ -91,6 +91,7 @@ nav:
           - overload.md
           - web-ui.md
           - security.md
+          - namespaces.md
           - audit.md
           - deploying.md
           - asgi.md

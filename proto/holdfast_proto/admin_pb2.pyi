@@ -1734,14 +1734,267 @@ Global___InvocationEvent: _TypeAlias = InvocationEvent  # noqa: Y015
 
 @_typing.final
 class Cause(_message.Message):
-    """One reason why an invocation is blocked."""
+    """One reason why an invocation is blocked. Its text and remedy are made from its kind and the fields of that kind."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Cause._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: Cause._Kind.ValueType  # 0
+        """From a node of an earlier release, which sends only text."""
+        NO_LEADER: Cause._Kind.ValueType  # 1
+        """number: the partition."""
+        CLUSTER_PAUSED: Cause._Kind.ValueType  # 2
+        APP_FULL: Cause._Kind.ValueType  # 3
+        """detail: what the app lacks."""
+        WORKER_SILENT: Cause._Kind.ValueType  # 4
+        STARTING: Cause._Kind.ValueType  # 5
+        NO_SLOT: Cause._Kind.ValueType  # 6
+        LARGE_STATE: Cause._Kind.ValueType  # 7
+        NO_SESSION: Cause._Kind.ValueType  # 8
+        """deployment_id, address; failure_code and detail of an earlier attempt."""
+        NO_THREAD: Cause._Kind.ValueType  # 9
+        """detail: the app's explanation."""
+        RUNNING: Cause._Kind.ValueType  # 10
+        """deployment_id"""
+        SCHEDULED: Cause._Kind.ValueType  # 11
+        """at_ms"""
+        BACKING_OFF: Cause._Kind.ValueType  # 20
+        """Failures and pauses.
+        failure_code, detail; at_ms: the next attempt.
+        """
+        PAUSED: Cause._Kind.ValueType  # 21
+        """failure_code, detail"""
+        PAUSED_BY_OPERATOR: Cause._Kind.ValueType  # 22
+        PAUSING: Cause._Kind.ValueType  # 23
+        STEP_RETRY: Cause._Kind.ValueType  # 24
+        """name, failure_code, detail; count: the failures."""
+        STRANDED: Cause._Kind.ValueType  # 25
+        """detail: the reason."""
+        SUSPECT: Cause._Kind.ValueType  # 26
+        """For this and the next three, count: the crashes of its app."""
+        WAITING_SUSPECT: Cause._Kind.ValueType  # 27
+        CRASHING_STEP: Cause._Kind.ValueType  # 28
+        """name"""
+        CRASHING_HANDLER: Cause._Kind.ValueType  # 29
+        OBJECT: Cause._Kind.ValueType  # 40
+        """Queues.
+        other_id: the holder; count: the calls before it.
+        """
+        UPDATE_ANSWER: Cause._Kind.ValueType  # 41
+        """other_id: the run; count: the updates before it."""
+        BATCH: Cause._Kind.ValueType  # 42
+        """at_ms; count: the items; number: the items of a full batch."""
+        BATCH_RUN: Cause._Kind.ValueType  # 43
+        """other_id"""
+        DEBOUNCE: Cause._Kind.ValueType  # 44
+        """at_ms"""
+        EARLIER_CALLS: Cause._Kind.ValueType  # 45
+        """at_ms"""
+        EARLIER_CALL: Cause._Kind.ValueType  # 46
+        """other_id"""
+        CANCELLED_CALL: Cause._Kind.ValueType  # 47
+        """other_id"""
+        LEFT_THREAD: Cause._Kind.ValueType  # 48
+        """other_id, at_ms"""
+        PERMIT: Cause._Kind.ValueType  # 60
+        """Limits.
+        limit, usage
+        """
+        STEP_PERMIT: Cause._Kind.ValueType  # 61
+        """limit, usage, name; number: the weight."""
+        HOLD_PERMIT: Cause._Kind.ValueType  # 62
+        """limit, usage; at_ms: the timeout."""
+        HOLDER: Cause._Kind.ValueType  # 63
+        """limit, other_id; number: the index of a hold."""
+        PERMIT_KEPT_FOR_CALL: Cause._Kind.ValueType  # 64
+        """limit, other_id"""
+        PERMIT_KEPT_FOR_STEP: Cause._Kind.ValueType  # 65
+        """limit"""
+        SLEEP: Cause._Kind.ValueType  # 80
+        """What a handler awaits.
+        at_ms
+        """
+        CALL: Cause._Kind.ValueType  # 81
+        """service, handler, key, other_id; detail: the input."""
+        RESULT: Cause._Kind.ValueType  # 82
+        """awaited, other_id"""
+        STEP: Cause._Kind.ValueType  # 83
+        """name; detail and at_ms: its latest progress."""
+        PROMISE: Cause._Kind.ValueType  # 84
+        """name"""
+        EVENT: Cause._Kind.ValueType  # 85
+        """name, key, awaited"""
+        PRIVATE_EVENT: Cause._Kind.ValueType  # 86
+        """The same, but only handlers can publish it."""
+        AWAKEABLE: Cause._Kind.ValueType  # 87
+        """name: its id."""
+        SIGNAL: Cause._Kind.ValueType  # 88
+        """name"""
+        NUMBERED_SIGNAL: Cause._Kind.ValueType  # 89
+        """number"""
+        UPDATES: Cause._Kind.ValueType  # 90
+        COMPLETION: Cause._Kind.ValueType  # 91
+        """number"""
+        OTHER_PARTITION: Cause._Kind.ValueType  # 92
+        """detail: the command."""
+        CANCELLED: Cause._Kind.ValueType  # 100
+        """Remarks, which are no reason to wait."""
+        CANCELLED_AND_CONTINUED: Cause._Kind.ValueType  # 101
+        STOPPED: Cause._Kind.ValueType  # 102
+        """detail: the reason."""
+        DEADLINE: Cause._Kind.ValueType  # 103
+        """at_ms"""
+        RESET: Cause._Kind.ValueType  # 104
+        """number: the entry; other_id: the earlier run."""
+        OWN_PERMIT: Cause._Kind.ValueType  # 105
+        """limit; number: the index."""
+        RELEASED_PERMIT: Cause._Kind.ValueType  # 106
+        """The same, while the steps of its block end."""
+        BORROWED_PERMIT: Cause._Kind.ValueType  # 107
+        """limit; other_id: the lender."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: Cause.Kind.ValueType  # 0
+    """From a node of an earlier release, which sends only text."""
+    NO_LEADER: Cause.Kind.ValueType  # 1
+    """number: the partition."""
+    CLUSTER_PAUSED: Cause.Kind.ValueType  # 2
+    APP_FULL: Cause.Kind.ValueType  # 3
+    """detail: what the app lacks."""
+    WORKER_SILENT: Cause.Kind.ValueType  # 4
+    STARTING: Cause.Kind.ValueType  # 5
+    NO_SLOT: Cause.Kind.ValueType  # 6
+    LARGE_STATE: Cause.Kind.ValueType  # 7
+    NO_SESSION: Cause.Kind.ValueType  # 8
+    """deployment_id, address; failure_code and detail of an earlier attempt."""
+    NO_THREAD: Cause.Kind.ValueType  # 9
+    """detail: the app's explanation."""
+    RUNNING: Cause.Kind.ValueType  # 10
+    """deployment_id"""
+    SCHEDULED: Cause.Kind.ValueType  # 11
+    """at_ms"""
+    BACKING_OFF: Cause.Kind.ValueType  # 20
+    """Failures and pauses.
+    failure_code, detail; at_ms: the next attempt.
+    """
+    PAUSED: Cause.Kind.ValueType  # 21
+    """failure_code, detail"""
+    PAUSED_BY_OPERATOR: Cause.Kind.ValueType  # 22
+    PAUSING: Cause.Kind.ValueType  # 23
+    STEP_RETRY: Cause.Kind.ValueType  # 24
+    """name, failure_code, detail; count: the failures."""
+    STRANDED: Cause.Kind.ValueType  # 25
+    """detail: the reason."""
+    SUSPECT: Cause.Kind.ValueType  # 26
+    """For this and the next three, count: the crashes of its app."""
+    WAITING_SUSPECT: Cause.Kind.ValueType  # 27
+    CRASHING_STEP: Cause.Kind.ValueType  # 28
+    """name"""
+    CRASHING_HANDLER: Cause.Kind.ValueType  # 29
+    OBJECT: Cause.Kind.ValueType  # 40
+    """Queues.
+    other_id: the holder; count: the calls before it.
+    """
+    UPDATE_ANSWER: Cause.Kind.ValueType  # 41
+    """other_id: the run; count: the updates before it."""
+    BATCH: Cause.Kind.ValueType  # 42
+    """at_ms; count: the items; number: the items of a full batch."""
+    BATCH_RUN: Cause.Kind.ValueType  # 43
+    """other_id"""
+    DEBOUNCE: Cause.Kind.ValueType  # 44
+    """at_ms"""
+    EARLIER_CALLS: Cause.Kind.ValueType  # 45
+    """at_ms"""
+    EARLIER_CALL: Cause.Kind.ValueType  # 46
+    """other_id"""
+    CANCELLED_CALL: Cause.Kind.ValueType  # 47
+    """other_id"""
+    LEFT_THREAD: Cause.Kind.ValueType  # 48
+    """other_id, at_ms"""
+    PERMIT: Cause.Kind.ValueType  # 60
+    """Limits.
+    limit, usage
+    """
+    STEP_PERMIT: Cause.Kind.ValueType  # 61
+    """limit, usage, name; number: the weight."""
+    HOLD_PERMIT: Cause.Kind.ValueType  # 62
+    """limit, usage; at_ms: the timeout."""
+    HOLDER: Cause.Kind.ValueType  # 63
+    """limit, other_id; number: the index of a hold."""
+    PERMIT_KEPT_FOR_CALL: Cause.Kind.ValueType  # 64
+    """limit, other_id"""
+    PERMIT_KEPT_FOR_STEP: Cause.Kind.ValueType  # 65
+    """limit"""
+    SLEEP: Cause.Kind.ValueType  # 80
+    """What a handler awaits.
+    at_ms
+    """
+    CALL: Cause.Kind.ValueType  # 81
+    """service, handler, key, other_id; detail: the input."""
+    RESULT: Cause.Kind.ValueType  # 82
+    """awaited, other_id"""
+    STEP: Cause.Kind.ValueType  # 83
+    """name; detail and at_ms: its latest progress."""
+    PROMISE: Cause.Kind.ValueType  # 84
+    """name"""
+    EVENT: Cause.Kind.ValueType  # 85
+    """name, key, awaited"""
+    PRIVATE_EVENT: Cause.Kind.ValueType  # 86
+    """The same, but only handlers can publish it."""
+    AWAKEABLE: Cause.Kind.ValueType  # 87
+    """name: its id."""
+    SIGNAL: Cause.Kind.ValueType  # 88
+    """name"""
+    NUMBERED_SIGNAL: Cause.Kind.ValueType  # 89
+    """number"""
+    UPDATES: Cause.Kind.ValueType  # 90
+    COMPLETION: Cause.Kind.ValueType  # 91
+    """number"""
+    OTHER_PARTITION: Cause.Kind.ValueType  # 92
+    """detail: the command."""
+    CANCELLED: Cause.Kind.ValueType  # 100
+    """Remarks, which are no reason to wait."""
+    CANCELLED_AND_CONTINUED: Cause.Kind.ValueType  # 101
+    STOPPED: Cause.Kind.ValueType  # 102
+    """detail: the reason."""
+    DEADLINE: Cause.Kind.ValueType  # 103
+    """at_ms"""
+    RESET: Cause.Kind.ValueType  # 104
+    """number: the entry; other_id: the earlier run."""
+    OWN_PERMIT: Cause.Kind.ValueType  # 105
+    """limit; number: the index."""
+    RELEASED_PERMIT: Cause.Kind.ValueType  # 106
+    """The same, while the steps of its block end."""
+    BORROWED_PERMIT: Cause.Kind.ValueType  # 107
+    """limit; other_id: the lender."""
 
     TEXT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
     LEADS_TO_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    SIMILAR_FIELD_NUMBER: _builtins.int
+    OTHER_ID_FIELD_NUMBER: _builtins.int
+    IS_UNCOVERED_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FAILURE_CODE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """"it sleeps until 2026-01-01 08:00:00.000 UTC" """
     since_ms: _builtins.int
@@ -1749,6 +2002,29 @@ class Cause(_message.Message):
     """How to unblock it. If empty, unblock the invocation in leads_to."""
     leads_to: _builtins.str
     """An invocation that this one waits for, which may be explained as well."""
+    kind: Global___Cause.Kind.ValueType
+    similar: _builtins.int
+    """The number of equal causes for which this one stands. They are part of more_causes."""
+    other_id: _builtins.str
+    is_uncovered: _builtins.bool
+    """True if the token does not cover the service of other_id. Then leads_to is empty."""
+    service: _builtins.str
+    handler: _builtins.str
+    key: _builtins.str
+    name: _builtins.str
+    awaited: _builtins.str
+    """The event or invocation, as the journal's entry shows it."""
+    limit: _builtins.str
+    deployment_id: _builtins.str
+    address: _builtins.str
+    at_ms: _builtins.int
+    count: _builtins.int
+    number: _builtins.int
+    failure_code: _builtins.int
+    detail: _builtins.str
+    """The only one of a kind's fields that may hold a payload."""
+    @_builtins.property
+    def usage(self) -> Global___LimitUsage: ...
     def __init__(
         self,
         *,
@@ -1756,14 +2032,68 @@ class Cause(_message.Message):
         since_ms: _builtins.int = ...,
         remedy: _builtins.str = ...,
         leads_to: _builtins.str = ...,
+        kind: Global___Cause.Kind.ValueType = ...,
+        similar: _builtins.int = ...,
+        other_id: _builtins.str = ...,
+        is_uncovered: _builtins.bool = ...,
+        service: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        key: _builtins.str = ...,
+        name: _builtins.str = ...,
+        awaited: _builtins.str = ...,
+        limit: _builtins.str = ...,
+        usage: Global___LimitUsage | None = ...,
+        deployment_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        at_ms: _builtins.int = ...,
+        count: _builtins.int = ...,
+        number: _builtins.int | None = ...,
+        failure_code: _builtins.int | None = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "usage", b"usage"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "text", b"text", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
+    _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
+    _WhichOneofReturnType__number: _TypeAlias = _typing.Literal["number"]  # noqa: Y015
+    _WhichOneofArgType__number: _TypeAlias = _typing.Literal["_number", b"_number"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failure_code) -> _WhichOneofReturnType__failure_code | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__number) -> _WhichOneofReturnType__number | None: ...
+
+Global___Cause: _TypeAlias = Cause  # noqa: Y015
+
+@_typing.final
+class LimitUsage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOWS_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    PAUSED_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    allows: _builtins.str
+    """"20 at once, 300/m" """
+    running: _builtins.int
+    waiting: _builtins.int
+    paused_until_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        allows: _builtins.str = ...,
+        running: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+        paused_until_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leads_to", b"leads_to", "remedy", b"remedy", "since_ms", b"since_ms", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows", b"allows", "paused_until_ms", b"paused_until_ms", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Cause: _TypeAlias = Cause  # noqa: Y015
+Global___LimitUsage: _TypeAlias = LimitUsage  # noqa: Y015
 
 @_typing.final
 class ExplainedInvocation(_message.Message):
@@ -1772,6 +2102,7 @@ class ExplainedInvocation(_message.Message):
     INVOCATION_FIELD_NUMBER: _builtins.int
     CAUSES_FIELD_NUMBER: _builtins.int
     MORE_CAUSES_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
     more_causes: _builtins.int
     """The number of causes that are not listed."""
     @_builtins.property
@@ -1780,16 +2111,21 @@ class ExplainedInvocation(_message.Message):
     def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cause]:
         """Empty if the invocation is completed."""
 
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallGroup]:
+        """All its calls by state, if it waits for one of many."""
+
     def __init__(
         self,
         *,
         invocation: Global___Invocation | None = ...,
         causes: _abc.Iterable[Global___Cause] | None = ...,
         more_causes: _builtins.int = ...,
+        calls: _abc.Iterable[Global___CallGroup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["invocation", b"invocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "invocation", b"invocation", "more_causes", b"more_causes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "causes", b"causes", "invocation", b"invocation", "more_causes", b"more_causes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1801,6 +2137,9 @@ class Explanation(_message.Message):
 
     INVOCATIONS_FIELD_NUMBER: _builtins.int
     DEADLOCK_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    incomplete: _builtins.bool
+    """True if a partition did not answer, or there were too many waits to follow."""
     @_builtins.property
     def invocations(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExplainedInvocation]:
         """The first is the requested invocation."""
@@ -1814,14 +2153,184 @@ class Explanation(_message.Message):
         *,
         invocations: _abc.Iterable[Global___ExplainedInvocation] | None = ...,
         deadlock: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlock", b"deadlock", "invocations", b"invocations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlock", b"deadlock", "incomplete", b"incomplete", "invocations", b"invocations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Explanation: _TypeAlias = Explanation  # noqa: Y015
+
+@_typing.final
+class InvocationRef(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    service: _builtins.str
+    handler: _builtins.str
+    key: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        service: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "id", b"id", "key", b"key", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InvocationRef: _TypeAlias = InvocationRef  # noqa: Y015
+
+@_typing.final
+class ListCallsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    state: _builtins.str
+    """List only the calls in this state. The groups always count all."""
+    offset: _builtins.int
+    page_size: _builtins.int
+    """The default is 20, and the maximum 200."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        state: _builtins.str | None = ...,
+        offset: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "state", b"state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state", b"_state", "id", b"id", "offset", b"offset", "page_size", b"page_size", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__state: _TypeAlias = _typing.Literal["state"]  # noqa: Y015
+    _WhichOneofArgType__state: _TypeAlias = _typing.Literal["_state", b"_state"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__state) -> _WhichOneofReturnType__state | None: ...
+
+Global___ListCallsRequest: _TypeAlias = ListCallsRequest  # noqa: Y015
+
+@_typing.final
+class ListCallsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    """The number of calls on all pages."""
+    incomplete: _builtins.bool
+    """As in Explanation."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallGroup]: ...
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]:
+        """In the order of the groups, and then of the journal."""
+
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___CallGroup] | None = ...,
+        calls: _abc.Iterable[Global___Call] | None = ...,
+        total: _builtins.int = ...,
+        incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "groups", b"groups", "incomplete", b"incomplete", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListCallsResponse: _TypeAlias = ListCallsResponse  # noqa: Y015
+
+@_typing.final
+class CallGroup(_message.Message):
+    """The calls in one state. Those that have a fault are in groups of their own, which come first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    count: _builtins.int
+    failure: _builtins.str
+    """That of the first call."""
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        count: _builtins.int = ...,
+        failure: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "failure", b"failure", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallGroup: _TypeAlias = CallGroup  # noqa: Y015
+
+@_typing.final
+class Call(_message.Message):
+    """A call or a send."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLEE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    CALLED_AT_MS_FIELD_NUMBER: _builtins.int
+    COMPLETED_AT_MS_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    HAS_CALLS_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """The status of an unfinished callee in lower case, "succeeded" or "failed". It is "unknown" if the caller has no
+    result, and the callee has not arrived, was purged, or belongs to a service that the token does not cover.
+    """
+    called_at_ms: _builtins.int
+    completed_at_ms: _builtins.int
+    failure: _builtins.str
+    """The message with which the call has failed, or that of the fault."""
+    has_calls: _builtins.bool
+    @_builtins.property
+    def callee(self) -> Global___InvocationRef: ...
+    @_builtins.property
+    def fault(self) -> Global___InvocationRef:
+        """The nearest invocation that fails or is paused: the callee, or one that it waits for."""
+
+    def __init__(
+        self,
+        *,
+        callee: Global___InvocationRef | None = ...,
+        state: _builtins.str = ...,
+        called_at_ms: _builtins.int = ...,
+        completed_at_ms: _builtins.int = ...,
+        fault: Global___InvocationRef | None = ...,
+        failure: _builtins.str = ...,
+        has_calls: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["callee", b"callee", "fault", b"fault"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called_at_ms", b"called_at_ms", "callee", b"callee", "completed_at_ms", b"completed_at_ms", "failure", b"failure", "fault", b"fault", "has_calls", b"has_calls", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Call: _TypeAlias = Call  # noqa: Y015
 
 @_typing.final
 class InvocationRequest(_message.Message):
@@ -3794,6 +4303,10 @@ class Trouble(_message.Message):
         """New invocations of the service are refused with 429."""
         STRANDED: Trouble._Kind.ValueType  # 12
         """Neither their own version nor the one in use can continue these invocations."""
+        DEADLOCK: Trouble._Kind.ValueType  # 15
+        """Invocations wait for each other in a cycle."""
+        LIMIT_STUCK: Trouble._Kind.ValueType  # 16
+        """Calls wait for a limit whose holders have kept all its permits for long."""
         CLUSTER_PAUSED: Trouble._Kind.ValueType  # 20
         """Partitions run no handler and fire no timer until ResumeCluster."""
 
@@ -3823,6 +4336,10 @@ class Trouble(_message.Message):
     """New invocations of the service are refused with 429."""
     STRANDED: Trouble.Kind.ValueType  # 12
     """Neither their own version nor the one in use can continue these invocations."""
+    DEADLOCK: Trouble.Kind.ValueType  # 15
+    """Invocations wait for each other in a cycle."""
+    LIMIT_STUCK: Trouble.Kind.ValueType  # 16
+    """Calls wait for a limit whose holders have kept all its permits for long."""
     CLUSTER_PAUSED: Trouble.Kind.ValueType  # 20
     """Partitions run no handler and fire no timer until ResumeCluster."""
 
@@ -3841,6 +4358,8 @@ class Trouble(_message.Message):
     SCHEDULES_FIELD_NUMBER: _builtins.int
     IS_LATEST_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    INVOLVED_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     service: _builtins.str
     """Service and handler are empty for a problem of an endpoint."""
@@ -3863,6 +4382,8 @@ class Trouble(_message.Message):
     """The number of the handler's schedules that are affected."""
     is_latest: _builtins.bool
     """True if new invocations go to the deployment that does not respond."""
+    limit: _builtins.str
+    """The limit that is stuck. Service, handler and invocation_id are those of its next waiter."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
@@ -3870,6 +4391,10 @@ class Trouble(_message.Message):
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The partitions that are paused."""
+
+    @_builtins.property
+    def involved(self) -> _containers.RepeatedCompositeFieldContainer[Global___InvocationRef]:
+        """The members of a deadlock in order, or the oldest holders of a limit."""
 
     def __init__(
         self,
@@ -3889,10 +4414,12 @@ class Trouble(_message.Message):
         schedules: _builtins.int = ...,
         is_latest: _builtins.bool = ...,
         partitions: _abc.Iterable[_builtins.int] | None = ...,
+        limit: _builtins.str = ...,
+        involved: _abc.Iterable[Global___InvocationRef] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "is_latest", b"is_latest", "kind", b"kind", "nodes", b"nodes", "partitions", b"partitions", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "deployment_id", b"deployment_id", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "nodes", b"nodes", "partitions", b"partitions", "reason", b"reason", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "since_ms", b"since_ms", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -109,6 +109,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.InvocationRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.Explanation.FromString,
                 _registered_method=True)
+        self.ListCalls = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListCalls',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListCallsRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListCallsResponse.FromString,
+                _registered_method=True)
         self.CancelInvocation = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/CancelInvocation',
                 request_serializer=holdfast__proto_dot_admin__pb2.InvocationRequest.SerializeToString,
@@ -448,6 +453,13 @@ class AdminServicer(object):
 
     def ExplainInvocation(self, request, context):
         """Explains what an invocation waits for, and what the invocations that it waits for are waiting for.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListCalls(self, request, context):
+        """Lists the calls that an invocation has made, and counts them by state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -856,6 +868,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ExplainInvocation,
                     request_deserializer=holdfast__proto_dot_admin__pb2.InvocationRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.Explanation.SerializeToString,
+            ),
+            'ListCalls': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListCalls,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListCallsRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListCallsResponse.SerializeToString,
             ),
             'CancelInvocation': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelInvocation,
@@ -1503,6 +1520,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ExplainInvocation',
             holdfast__proto_dot_admin__pb2.InvocationRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.Explanation.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListCalls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListCalls',
+            holdfast__proto_dot_admin__pb2.ListCallsRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListCallsResponse.FromString,
             options,
             channel_credentials,
             insecure,

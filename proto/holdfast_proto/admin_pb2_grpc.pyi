@@ -60,6 +60,8 @@ class AdminStub:
     """Returns the items that an invocation has emitted from an offset on, as many as fit into one response."""
     ExplainInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.Explanation]
     """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
+    ListCalls: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCallsRequest, _admin_pb2.ListCallsResponse]
+    """Lists the calls that an invocation has made, and counts them by state."""
     CancelInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
     KillInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
     PurgeInvocation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]
@@ -178,6 +180,8 @@ class AdminAsyncStub(AdminStub):
     """Returns the items that an invocation has emitted from an offset on, as many as fit into one response."""
     ExplainInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.Explanation]  # type: ignore[assignment]
     """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
+    ListCalls: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCallsRequest, _admin_pb2.ListCallsResponse]  # type: ignore[assignment]
+    """Lists the calls that an invocation has made, and counts them by state."""
     CancelInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
     KillInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
     PurgeInvocation: _aio.UnaryUnaryMultiCallable[_admin_pb2.InvocationRequest, _admin_pb2.InvocationResponse]  # type: ignore[assignment]
@@ -383,6 +387,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Explanation, _abc.Awaitable[_admin_pb2.Explanation]]:
         """Explains what an invocation waits for, and what the invocations that it waits for are waiting for."""
+
+    @_abc_1.abstractmethod
+    def ListCalls(
+        self,
+        request: _admin_pb2.ListCallsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListCallsResponse, _abc.Awaitable[_admin_pb2.ListCallsResponse]]:
+        """Lists the calls that an invocation has made, and counts them by state."""
 
     @_abc_1.abstractmethod
     def CancelInvocation(

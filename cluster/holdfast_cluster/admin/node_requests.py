@@ -82,6 +82,12 @@ class AdminNode(Protocol):
     def sessions(self) -> EndpointSessions: ...
 
 
+def check_started(node: AdminNode) -> None:
+    """Raise Unavailable while a sole node applies its log. After a crash, its tables lack acknowledged writes."""
+    if not all(each.has_led or each.failure is not None for each in node.processors.values()):
+        raise Unavailable("this node is starting, and has not applied its log yet")
+
+
 class NodeRequests:
     """Sends admin requests to other nodes, and serves theirs. Implements `LinkReceiver`."""
 

@@ -64,7 +64,6 @@ class Operation(Generic[RequestT, ResponseT]):
     audit: Audit
     leader_of: PartitionOf | None
     idempotent: bool
-    local_fallback: bool
     rest: str | None
 
 
@@ -80,7 +79,6 @@ def operation(
     restriction: Restriction | None = None,
     leader_of: PartitionOf | None = None,
     idempotent: bool = True,
-    local_fallback: bool = False,
     audit: Audit | None = None,
     rest: str | None = None,
 ) -> _Decorator:
@@ -93,7 +91,6 @@ def operation(
         leader_of: Selects the partition on whose leader the method runs. Without it, the method runs on the node that
             received the request.
         idempotent: Whether the request may be sent to the next leader if the first one is lost after accepting it.
-        local_fallback: Whether a local replica may answer, possibly with stale data, while there is no leader.
         audit: Overrides the default, which audits every operation that needs more than READ.
         rest: A route such as ``GET /backups/{id}`` that serves the rpc's messages as JSON; see `rest.generated`.
     """
@@ -116,7 +113,6 @@ def operation(
             audit=audit or (Audit.NONE if permission is Permission.READ else Audit.REQUEST),
             leader_of=leader_of,
             idempotent=idempotent,
-            local_fallback=local_fallback,
             rest=rest,
         )
 

@@ -48,11 +48,11 @@ from holdfast_cluster.admin.deployments.workers import (
     list_workers,
     with_workerless_invocations,
 )
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
+    decode_id,
     restart,
     resume,
     steer,
@@ -60,12 +60,12 @@ from holdfast_cluster.admin.invocations.steering import (
     steer_many,
     unknown_invocation,
 )
-from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_detail
 from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
 from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, JobRpcs
-from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, NoLeader, at_leader
+from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
 from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.node_requests import ask_other_nodes
+from holdfast_cluster.admin.node_requests import ask_other_nodes, check_started
 from holdfast_cluster.admin.operations import (
     Audit,
     Operation,
@@ -81,8 +81,12 @@ from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.state import StateAdmin
+from holdfast_cluster.admin.waits.blockages import BlockageWatch
+from holdfast_cluster.admin.waits.inquiry import ASK_ABOUT_WAITS, EXPLAIN, serve_question
+from holdfast_cluster.admin.waits.rpcs import WaitRpcs
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.ingress.id_generator import IdGenerator
+from holdfast_cluster.metrics.attention import BLOCKAGES
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
@@ -98,7 +102,6 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
 
 logger = logging.getLogger(__name__)
@@ -108,16 +111,11 @@ STEER_BATCH = "SteerTogether"
 REMOTE_CHANGE_SECONDS = 3.0
 """How often the change mark advances on a node that does not host every partition."""
 
-INLINE_ENTRIES_MAX = 100
-"""A longer journal is formatted in a worker thread."""
-ELECTION_SECONDS_MAX = 5.0
-"""How long an operation with a local fallback waits for a leader. An election takes one or two seconds."""
-
 READ, OPERATE, ADMINISTER = Permission.READ, Permission.OPERATE, Permission.ADMINISTER
 
 
 def _partition_of_invocation(self: AdminServicer, request: pb.InvocationRequest) -> int:
-    return self._node.router.partition_of(_decode_id(request.id))
+    return self._node.router.partition_of(decode_id(request.id))
 
 
 def _partition_of_key(self: AdminServicer, request: pb.EditStateRequest | pb.ReadListRequest) -> int:
@@ -145,7 +143,7 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
-class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
+class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
     _node: ServedNode
@@ -158,6 +156,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         self._bookmarks = BookmarkStore(node.processors)
         self._sources = SourceRegistry(node.processors, lambda: self._kafka.plan().subscriptions)
         node.attention.sources = self._sources.states
+        self.blockages = BlockageWatch(node, config.invoker.stuck_after_ms)
+        node.attention.blockages = self.blockages.troubles
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
         self._new_id = IdGenerator(_now_ms)
@@ -167,6 +167,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
             COUNT_INVOCATIONS: partial(answer_count, node),
+            ASK_ABOUT_WAITS: partial(serve_question, node),
+            EXPLAIN: self.explain_to_earlier_release,
             STATUS_OF_NODE: self._serve_status,
             TROUBLES_OF_NODE: self._serve_troubles,
             **node.backup_admin.between_nodes,
@@ -190,7 +192,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         response = pb.ListServicesResponse(
             services=[service_message(catalog, item) for item in catalog.services.values()]
         )
-        troubles = (await self._troubles()).troubles
+        troubles = [each for each in (await self._troubles()).troubles if each.kind not in BLOCKAGES]
         for service in response.services:
             service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
         return response
@@ -237,19 +239,6 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         is_exhausted = row.stream is None or page.expired or next_offset >= row.stream.next
         page.ended = row.status is Status.COMPLETED and is_exhausted
         return page
-
-    @operation(
-        READ,
-        restriction=restrictions.explain_invocation,
-        leader_of=_partition_of_invocation,
-        local_fallback=True,
-        rest="GET /invocations/{invocation=id}/why",
-    )
-    async def ExplainInvocation(self, request: pb.InvocationRequest) -> pb.Explanation:
-        """Explain what an invocation waits for, and what would unblock it."""
-        invocation_id, partition = self._locate(request.id)
-        row = _row(partition.storage, invocation_id, request.id)
-        return explain(self._node.processors, self._node.invokers, self._node.router.partitions, row, self._node.movers)
 
     @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
     async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
@@ -305,7 +294,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         return await steer_many(
             request,
             lambda method, one: self.execute(OPERATIONS[method], one, caller),
-            lambda each: self._node.router.partition_of(_decode_id(each)),
+            lambda each: self._node.router.partition_of(decode_id(each)),
             self._steer_batch,
             self.audit,
             caller.name,
@@ -568,23 +557,16 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         if partition is None:
             return await operation.implementation(self, request)
         if router.alone:
-            # After a crash the tables lack acknowledged writes, until the log has been applied again.
-            if not all(each.has_led or each.failure is not None for each in self._node.processors.values()):
-                raise Unavailable("this node is starting, and has not applied its log yet")
+            check_started(self._node)
             return await operation.implementation(self, request)
-        try:
-            response = await at_leader(
-                router,
-                partition,
-                operation.name,
-                request.SerializeToString(),
-                repeatable=operation.idempotent,
-                seconds_max=ELECTION_SECONDS_MAX if operation.local_fallback else SECONDS_MAX,
-            )
-        except NoLeader:
-            if operation.local_fallback and router.hosts(partition):
-                return await operation.implementation(self, request)
-            raise
+        response = await at_leader(
+            router,
+            partition,
+            operation.name,
+            request.SerializeToString(),
+            repeatable=operation.idempotent,
+            seconds_max=SECONDS_MAX,
+        )
         return operation.response_type.FromString(response)
 
     async def administration(self, method: str, request: bytes) -> bytes:
@@ -663,7 +645,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs):
         return {number: self._node.processors[number] for number, future in pending.items() if await future is None}
 
     def _locate(self, text: str) -> tuple[bytes, PartitionProcessor]:
-        invocation_id = _decode_id(text)
+        invocation_id = decode_id(text)
         return invocation_id, self._node.processors[self._node.router.partition_of(invocation_id)]
 
     async def _steer(self, method: str, request: pb.InvocationRequest) -> pb.InvocationResponse:
@@ -693,13 +675,6 @@ def _check_filter(request: Message, name: str) -> None:
         check_not_empty(name, getattr(request, name) if request.HasField(name) else None)
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
-
-
-def _decode_id(text: str) -> bytes:
-    try:
-        return decode_invocation_id(text)
-    except MalformedIdentifier as error:
-        raise InvalidRequest(f"id: {error}") from None
 
 
 def _row(storage: Storage, invocation_id: bytes, text: str) -> Invocation:

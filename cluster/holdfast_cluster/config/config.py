@@ -350,6 +350,14 @@ class InvokerConfig(Section, frozen=True):
             "support it; each keeps the version that it started with.",
         ),
     ] = 7
+    stuck_after_ms: Annotated[
+        int,
+        Meta(
+            ge=SECOND,
+            le=YEAR,
+            description="A full limit with a queue is reported if it grants no permit for this long.",
+        ),
+    ] = 30 * SECOND
     blocks: Annotated[
         bool,
         Meta(description="Has no effect; accepted so that existing configurations keep working."),

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from typing import Protocol
 
 from holdfast_cluster.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
@@ -41,11 +42,13 @@ REPEAT_LOG_SECONDS = 60.0
 """Minimum interval between log lines about more paused invocations of one handler; a line for each would flood the log.
 """
 
+BLOCKAGES = frozenset({pb.Trouble.DEADLOCK, pb.Trouble.LIMIT_STUCK})
+"""The kinds that can involve several services."""
 _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
 _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
 
 Key = tuple[int, str, str, str, str]
-"""The identity of a trouble: its kind, service, handler, endpoint address and source."""
+"""The identity of a trouble: its kind, service, handler, endpoint address, and its source, limit or deadlock."""
 
 
 class MonitoredNode(Protocol):
@@ -78,6 +81,8 @@ class Attention:
         self._node = node
         self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
         """Returns the states of the sources that this node tracks; set by the admin service."""
+        self.blockages: Callable[[], Iterable[pb.Trouble]] = tuple
+        """Returns the stuck limits and the deadlocks; set by the admin service."""
         self._logged: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
         self._task: asyncio.Task[None] | None = None
 
@@ -94,6 +99,7 @@ class Attention:
         found += self._paused_partitions()
         found += self._overloaded()
         found += self._stranded()
+        found += map(copy, self.blockages())
         for trouble in found:
             trouble.nodes.append(self._node.name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
@@ -262,6 +268,8 @@ class Attention:
 
 def trouble_key(trouble: pb.Trouble) -> Key:
     """Return what identifies a trouble over time and across nodes."""
+    if trouble.kind in BLOCKAGES:
+        return trouble.kind, "", "", "", trouble.limit or trouble.invocation_id
     return trouble.kind, trouble.service, trouble.handler, trouble.address, trouble.source
 
 

@@ -17,6 +17,7 @@ from holdfast_proto.workers import version_at
 REASON_CHARACTERS_MAX = 200
 DIFFERENCE_CHARACTERS_MAX = 500
 """The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
+HOLDERS_MAX = 3
 BY_OPERATOR = "an operator paused it"
 _SCHEDULE_CONDITIONS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
@@ -50,6 +51,12 @@ def describe_trouble(trouble: pb.Trouble) -> str:
         case pb.Trouble.CLUSTER_PAUSED:
             where = f"partition{'s' * (len(trouble.partitions) > 1)} {', '.join(map(str, trouble.partitions))}"
             return f"the cluster is paused{_since(trouble)}: no handler starts and no timer fires in {where}"
+        case pb.Trouble.DEADLOCK:
+            return f"{trouble.invocation_id} of {name} is in a deadlock of {count:,} invocations{_since(trouble)}"
+        case pb.Trouble.LIMIT_STUCK:
+            held = f"; its holders include {', '.join(each.id for each in trouble.involved[:HOLDERS_MAX])}"
+            stuck = f"the limit {one_line(trouble.limit)} has granted no permit{_since(trouble)}"
+            return f"{stuck}, and {_counted(count)} for it{held if trouble.involved else ''}"
         case pb.Trouble.FAILING:
             return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.OVERLOADED:
@@ -121,6 +128,11 @@ def remedy(trouble: pb.Trouble) -> str:
             return f"`holdfast schedules describe {_schedule(trouble)}` shows the active run; overlap=queue skips none"
         case pb.Trouble.SCHEDULE_MISSED:
             return f"`holdfast schedules backfill {_schedule(trouble)} --from TIME --until TIME` runs them"
+        case pb.Trouble.DEADLOCK:
+            return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle; cancel or kill one of them"
+        case pb.Trouble.LIMIT_STUCK:
+            why = f"holdfast invocations why {trouble.invocation_id}"
+            return f"`{why}` shows what the holders do; cancel or kill those that hang, or raise the limit"
         case pb.Trouble.FAILING if not trouble.invocations:
             return f"none is being retried now; the next call of {trouble.service}/{trouble.handler} shows more"
         case _:
@@ -144,6 +156,10 @@ def resolved_message(trouble: pb.Trouble) -> str:
             return "no partition that this node leads is paused any more"
         case pb.Trouble.OVERLOADED:
             return f"service {trouble.service} accepts new calls again{_after(trouble)}"
+        case pb.Trouble.DEADLOCK:
+            return f"{trouble.invocation_id} is no longer reported as deadlocked"
+        case pb.Trouble.LIMIT_STUCK:
+            return f"the limit {one_line(trouble.limit)} is no longer reported as stuck"
         case pb.Trouble.SOURCE_BLOCKED | pb.Trouble.SOURCE_SILENT:
             return f"source {one_line(trouble.source)} needs no more attention{_after(trouble)}"
         case kind if kind in _SCHEDULE_CONDITIONS:

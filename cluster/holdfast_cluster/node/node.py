@@ -473,6 +473,7 @@ class Node:
         await self.grpc.set_ready(self.router.ready)
         self._watch = asyncio.get_running_loop().create_task(self._update_health())
         self.attention.start()
+        self.administration.blockages.start()
         self._versions.start()
 
     def _reconcile(self, log: LogNode, metadata: Coordination) -> Reconciler:
@@ -599,6 +600,7 @@ class Node:
         if self._watch is not None:
             self._watch.cancel()
         self.attention.close()
+        self.administration.blockages.close()
         await self._versions.close()
         await self.administration.jobs.close()
         self._format_upgrade.close()

@@ -45,7 +45,7 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.pause import paused_since_ms
-from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_partition_processor.tables.memory_store import MemoryStorage, _MemoryView
 from holdfast_proto import protocol_pb2 as pb
 
 NOW_MS = 1_700_000_000_000
@@ -84,6 +84,9 @@ class Partition:
 
     def invocation(self, invocation_id: bytes) -> Invocation | None:
         return self.storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
+
+    async def view(self) -> _MemoryView:
+        return _MemoryView(self.storage)
 
     def behind(self, format_needed: int) -> list[str]:
         return self.outdated_nodes

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.admin.invocations.explanation import causes_of, explain
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
@@ -21,14 +20,13 @@ from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
+from tests.cluster.explaining import explain_now
 
-from .conftest import NOW_MS, PARTITIONS, MemoryNode
+from .conftest import NOW_MS, MemoryNode
 
 
 def explained(node: MemoryNode, invocation_id: bytes) -> admin_pb2.Explanation:
-    row = node.of(invocation_id).storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
-    assert row is not None
-    return explain(node.processors, node.invokers, PARTITIONS, row)
+    return explain_now(node.processors, invocation_id)
 
 
 def sentences(node: MemoryNode, invocation_id: bytes) -> list[str]:
@@ -60,9 +58,8 @@ def test_a_wait_for_an_event_is_explained_until_it_is_withdrawn(node: MemoryNode
     withdrawal = pb.WithdrawEventWaitCommandMessage(event="paid", key="o/1", wait=1)
     frames = [StoredFrame(M.AWAIT_EVENT, each.SerializeToString(), resolved) for each in waits]
     node.effects(waiting, *frames, StoredFrame(M.WITHDRAW_EVENT_WAIT, withdrawal.SerializeToString()))
-    row = node.of(waiting).storage.get_invocation(t.sortable_id(waiting))
-    assert row is not None
-    [cause] = causes_of(row, node.of(waiting).storage, None, lambda _: None, is_leading=False)
+    node.of(waiting).is_leading, node.of(waiting).leader = False, "node-2"
+    [cause] = explained(node, waiting).invocations[0].causes
     assert cause.text == "it waits for the event paid['o/2']"
     assert cause.remedy.endswith("POST /holdfast/events/paid/o%2F2")
 
@@ -153,10 +150,10 @@ def test_a_partition_without_leader_is_the_first_cause(node: MemoryNode) -> None
     assert "its handler runs" in causes[1].text
 
 
-def test_causes_beyond_the_limit_are_counted(node: MemoryNode) -> None:
+def test_equal_causes_are_counted(node: MemoryNode) -> None:
     caller = node.invoke(1)
     calls = [call(2 * number + 1, "counter", f"k{number}") for number in range(300)]
     results = [2 * number + 2 for number in range(300)]
     node.of(caller).submit(Effects(caller, 1, (*calls, suspend(waiting_completions=results)), "dp_1"))
     first = explained(node, caller).invocations[0]
-    assert (len(first.causes), first.more_causes) == (20, 280)
+    assert sum(cause.similar for cause in first.causes) == first.more_causes == 298, "local and undelivered calls"

@@ -13,6 +13,7 @@ import pytest
 from holdfast_cluster.admin import servicer
 from holdfast_cluster.admin.invocations import listing
 from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.waits import inquiry
 from holdfast_cluster.routing.router import Router
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Kill, StoredFrame
@@ -227,7 +228,7 @@ async def test_an_internal_error_reveals_no_details(node: MemoryNode, admin: Adm
 async def test_without_a_leader_explain_answers_locally_and_cancel_is_unavailable(
     node: MemoryNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servicer, "ELECTION_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(inquiry, "ELECTION_SECONDS_MAX", 0.05)
     monkeypatch.setattr(servicer, "SECONDS_MAX", 0.05)
     node.router = Router(PARTITIONS, alone=False)
     for partition in node.partitions.values():

@@ -6,9 +6,9 @@ import pytest
 
 from holdfast import Cancelled, Context, Service
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.cli.invocations.commands import _info
 from holdfast_partition_processor.machine.invocation import signals, update
+from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, row_of
 
 service = Service("batch")
@@ -29,7 +29,7 @@ def info_of(engine: Engine, invocation_id: str) -> str:
 
 
 def causes_of(engine: Engine, invocation_id: str) -> list[str]:
-    explanation = explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, invocation_id))
+    explanation = explain_in(engine, invocation_id)
     return [cause.text for cause in explanation.invocations[0].causes]
 
 

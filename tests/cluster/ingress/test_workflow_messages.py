@@ -13,11 +13,11 @@ from holdfast import Workflow, WorkflowContext
 from holdfast.codec import MARK
 from holdfast.replaying import replay
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_cluster.http.message import Request
 from holdfast_cluster.ingress.http_api import IngressHttp
 from holdfast_cluster.security.caller import Caller
-from tests.sdk.testing.step_tools import detail_of, row_of
+from tests.cluster.explaining import explain_in
+from tests.sdk.testing.step_tools import detail_of
 from tests.sdk.testing.test_updates import Compressed
 
 notes, hidden = Workflow("notes"), Workflow("hidden")
@@ -122,7 +122,7 @@ async def test_a_start_is_refused_while_a_node_runs_an_earlier_release(engine: E
 
 async def test_operators_see_why_an_update_waits_and_can_replay_it_and_its_run(engine: Engine) -> None:
     def causes(invocation_id: str) -> list[str]:
-        found = explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, invocation_id))
+        found = explain_in(engine, invocation_id)
         return [cause.text for each in found.invocations for cause in each.causes]
 
     started = await engine.send(run["k"], "wait")

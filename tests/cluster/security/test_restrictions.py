@@ -13,6 +13,7 @@ from holdfast_cluster.admin.access.enforcement import run_restricted
 from holdfast_cluster.admin.access.redaction import VISIBLE_FIELDS, redact
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.config.origins import normalize_origins
 from holdfast_cluster.http.message import CORS, Request
 from holdfast_cluster.ingress.browsers import AllowedOrigins
@@ -107,26 +108,17 @@ def test_the_lists_of_visible_fields_and_columns_name_only_ones_that_exist():
     assert all(visible <= columns[table] for table, visible in STATUS_COLUMNS.items())
 
 
-@pytest.mark.parametrize(
-    ("text", "shown"),
-    [
-        ("it sleeps until 2026-01-01 08:00:00.000 UTC", "it sleeps until 2026-01-01 08:00:00.000 UTC"),
-        ('it waits for its call of bank/pay "secret"', "it waits for its call of bank/pay (hidden)"),
-        ("attempt 2 failed with 500: secret; the next attempt is due", "attempt 2 failed with 500: (hidden)"),
-        (
-            "its step 'a' is retried after 2 failures; it last failed with 500: secret' has no outcome yet",
-            "its step 'a' is retried after 2 failures; it last failed with 500: (hidden)",
-        ),
-        ("a sentence of a later release, with a secret", "(hidden)"),
-        ("it waits for updates", "it waits for updates"),
-        ("it was reset from entry 3", "it was reset from entry 3"),
-        ("it is an update, which its run inv_1 answers", "it is an update, which its run inv_1 answers"),
-    ],
-)
-def test_only_the_known_beginning_of_a_cause_is_shown(text, shown):
-    cause = pb.Cause(text=text, since_ms=7)
-    redact(cause)
-    assert (cause.text, cause.since_ms) == (shown, 7)
+@pytest.mark.parametrize("kind", [*pb.Cause.Kind.values(), 999])
+def test_a_cause_is_worded_again_without_its_payload(kind):
+    def explained(detail: str) -> pb.ExplainedInvocation:
+        cause = pb.Cause(kind=kind, text=detail, detail=detail, failure_code=500, name="a b", key="c d", limit="e")
+        found = pb.ExplainedInvocation(invocation=pb.Invocation(id="inv_1", retry_count=2), causes=[cause])
+        put_into_words(found)
+        return found
+
+    shown = explained("secret")
+    redact(shown)
+    assert shown == explained("(hidden)")
 
 
 def test_earlier_runs_and_the_waits_of_updates_are_status():

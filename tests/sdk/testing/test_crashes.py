@@ -10,9 +10,9 @@ import pytest
 
 from holdfast import Context, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.explanation import causes_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.invocation import Status
+from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import pass_time, row_of
 from tests.waiting import until
 
@@ -71,8 +71,7 @@ class Jobs:
 
 
 def why(engine: Engine, invocation_id: str) -> str:
-    row, storage = row_of(engine, invocation_id), engine._driver.node.storage
-    return "\n".join(cause.text for cause in causes_of(row, storage, None, lambda _: None, is_leading=False))
+    return "\n".join(cause.text for cause in explain_in(engine, invocation_id).invocations[0].causes)
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3, 6])

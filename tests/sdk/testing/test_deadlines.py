@@ -21,11 +21,11 @@ from holdfast import (
     saga,
 )
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.tables import TimerKind
+from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
 
 shop = Service("shop")
@@ -233,7 +233,7 @@ async def test_a_slow_refund_is_not_cut_off_and_why_explains_it() -> None:
     async with Engine(SERVICES) as engine:
 
         def why() -> str:
-            found = explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, handle.id))
+            found = explain_in(engine, handle.id)
             return found.invocations[0].causes[-1].text
 
         handle = await engine.send(order, "suspended")

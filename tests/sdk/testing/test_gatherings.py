@@ -26,12 +26,12 @@ from holdfast import (
 )
 from holdfast.replaying import check_journals
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
 from holdfast_proto.gathering import Item, pack
 from holdfast_proto.identifiers import encode_invocation_id
+from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
 from tests.waiting import until
 
@@ -112,7 +112,7 @@ async def outcomes(handles: list[Any]) -> list[Any]:
 
 
 def why(engine: Engine, handle: Any) -> admin_pb2.Cause:
-    return explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, handle.id)).invocations[0].causes[0]
+    return explain_in(engine, handle.id).invocations[0].causes[0]
 
 
 def untyped(handler: Any) -> Any:

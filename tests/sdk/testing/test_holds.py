@@ -15,7 +15,6 @@ from holdfast import Cancelled, Context, Limit, PermitTimeout, RetryPolicy, Serv
 from holdfast._handler.hold_blocks import HOLD_BLOCKS, HoldBlock
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
-from holdfast_cluster.admin.invocations.explanation import explain
 from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_step
 from holdfast_partition_processor.invoker import frame_reader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -25,6 +24,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Limit as Numbers
 from holdfast_partition_processor.model.flow import LimitRule
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, row_of
 from tests.sdk.testing.test_codec import Scrambled
 from tests.waiting import until
@@ -73,7 +73,7 @@ def submit(engine: Engine, command: c.Command) -> None:
 
 
 def why(engine: Engine, invocation_id: str) -> Any:
-    return explain({0: engine._driver.node._processor}, {}, 1, row_of(engine, invocation_id))
+    return explain_in(engine, invocation_id)
 
 
 def rows(engine: Engine, table: t.Table[Any]) -> list[Any]:

@@ -8,8 +8,8 @@ Names and keys are visible, because they identify things: object and idempotency
 steps, and the names of steps, signals and limits. Failure messages are hidden, because they often quote values; their
 codes are visible.
 
-Some descriptions mix status with values. They arrive as text, possibly from a leader of an earlier release, so only a
-beginning that matches a known sentence is kept.
+The text of a cause is made again from its redacted fields. The summaries of journal entries and ``waiting_for`` mix
+status with values, and arrive as text, so only a beginning that matches a known sentence is kept.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.security.caller import HIDDEN
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType, is_notification
@@ -53,7 +54,12 @@ _VISIBLE: Mapping[str, str] = {
     "LogLine": "level",
     "Awaited": "awakeable_id signal",
     "Explanation": "deadlock",
-    "Cause": "remedy leads_to",
+    "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address",
+    "LimitUsage": "allows",
+    "InvocationRef": "id service handler key",
+    "ListCallsResponse": "",
+    "CallGroup": "state",
+    "Call": "state",
     "QueryResponse": "columns rows",  # `sql.visibility` hides payloads before the statement sees them.
     "MissingPartition": "reason",
     # jobs
@@ -76,7 +82,7 @@ _VISIBLE: Mapping[str, str] = {
     # the cluster
     "StatusResponse": "version node cluster",
     "ListTroublesResponse": "silent",
-    "Trouble": "service handler address deployment_id invocation_id nodes source schedule",
+    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit",
     "ClusterStatus": "cluster controller",
     "Finding": "message",  # GetClusterStatus redacts the troubles before it describes them here.
     "ClusterNode": "name zone fabric_address http_address grpc_address admin_address machine",
@@ -106,25 +112,6 @@ _WAIT = _any_of(
     rf"(?:id of the )?call of {_TARGET}",
     rf"updates$|the answer of the run of .*|receipt of the event {_EVENT}",
     r"its batch|the end of (?:its debounce|the call that it has cancelled)",
-)
-_CAUSE = _any_of(
-    r"(?:this node knows no leader|the cluster is paused|it is scheduled to start|the limit |an operator pause).*",
-    r"(?:its next attempt is about|its partition runs the|its object has a large|its handler runs|it sleeps).*",
-    r"it is queued, because its app is full: ",
-    r"it waits for (?:completion|its awakeable|signal|the signal|the result of|the promise|the event) .*",
-    r"it was cancelled, and its handler .*",
-    r"inv_\w+ holds .*",
-    rf"it waits for its call of {_TARGET}",
-    r"it waits for another partition to answer ",
-    rf"(?:it is paused, because )?(?:attempt \d+ {_FAILED}|its last attempt failed)",
-    r"there is no session with \S+ \(\S+\) yet, or the session is full",
-    r"its steps can't start: ",
-    r"its deadline is at .*",
-    r"it (?:is debounced|is an item of the batch|waits in a batch|waits for the end of).*",
-    r"it waits for updates$|it is an update, which its run .*|it was reset from entry \d+",
-    r"it was stopped, and its handler has not ended yet: ",
-    rf"(?:it is a suspect after|(?:its handler|its step {_QUOTED}) is the likely cause of) .*",
-    rf"its step {_QUOTED} (?:has no outcome yet|is retried after \d+ failures?(?:; it last {_FAILED})?)",
 )
 _RESULT = _any_of(
     r"cancelled by an operator or a caller$", rf"(?:awakeable \d+ completed: |cancelled: |signal \d+: )?(?:{_FAILED})?"
@@ -185,6 +172,8 @@ def redact(message: Message) -> None:
                 value[:] = [hidden] * len(value)
             else:
                 setattr(message, field.name, hidden)
+    if isinstance(message, pb.ExplainedInvocation):
+        put_into_words(message)
 
 
 def redact_wait(text: str) -> str:
@@ -204,7 +193,6 @@ def _detail(entry: pb.JournalEntry, text: str) -> str:
 
 _PARTLY_VISIBLE: Mapping[tuple[str, str], Callable[[Any, Any], str | bytes]] = {
     ("Invocation", "waiting_for"): lambda _, text: redact_wait(text),
-    ("Cause", "text"): lambda _, text: _beginning(_CAUSE, text),
     ("JournalEntry", "detail"): _detail,
     ("JournalEntry", "raw"): lambda entry, raw: b"",  # Clients decode it, so it can't hold the marker.
     ("Schedule", "input"): lambda schedule, value: f'"{HIDDEN}"'.encode(),  # Clients decode it as JSON.

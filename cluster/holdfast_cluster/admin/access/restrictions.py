@@ -102,6 +102,9 @@ async def list_troubles(call: RestrictedCall, request: pb.ListTroublesRequest) -
 
 def _confine_trouble(call: RestrictedCall, trouble: pb.Trouble) -> bool:
     """Return whether a trouble concerns the caller, and remove from it what concerns others."""
+    if trouble.kind == pb.Trouble.DEADLOCK:
+        return all(call.caller.covers(each.service) for each in trouble.involved)
+    _retain(trouble.involved, lambda each: call.caller.covers(each.service))
     if trouble.kind != pb.Trouble.UNREACHABLE:
         return trouble.kind == pb.Trouble.CLUSTER_PAUSED or call.caller.covers(trouble.service)
     deployment = call.catalog.deployments.get(trouble.deployment_id)
@@ -183,23 +186,6 @@ async def _deployment_check(call: RestrictedCall, requested: str) -> Callable[[s
             raise no_deployment_of(service, requested)
 
     return check
-
-
-async def explain_invocation(call: RestrictedCall, request: pb.InvocationRequest) -> pb.Explanation:
-    """Explain an invocation up to the point where it waits for another service."""
-    explanation: pb.Explanation = await call.run(request)
-    if not explanation.invocations or not call.caller.covers(explanation.invocations[0].invocation.service):
-        raise unknown_invocation(request.id)
-    foreign = {
-        each.invocation.id for each in explanation.invocations if not call.caller.covers(each.invocation.service)
-    }
-    _retain(explanation.invocations, lambda each: each.invocation.id not in foreign)
-    for cause in (cause for each in explanation.invocations for cause in each.causes if cause.leads_to in foreign):
-        cause.remedy = f"{cause.leads_to} belongs to a service that this token does not cover"
-        cause.ClearField("leads_to")
-    if not {each.invocation.id for each in explanation.invocations}.issuperset(explanation.deadlock):
-        explanation.ClearField("deadlock")
-    return explanation
 
 
 async def list_invocations(call: RestrictedCall, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:

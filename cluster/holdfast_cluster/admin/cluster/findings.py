@@ -51,7 +51,7 @@ def findings(
 def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
     """Convert the problems of invocations, endpoints, sources and schedules to findings."""
     for trouble in troubles:
-        is_by_policy = trouble.kind in (pb.Trouble.SCHEDULE_SKIPPED, pb.Trouble.SCHEDULE_MISSED)
+        is_by_policy = trouble.kind in (pb.Trouble.SCHEDULE_SKIPPED, pb.Trouble.SCHEDULE_MISSED, pb.Trouble.LIMIT_STUCK)
         yield pb.Finding(
             severity=NOTE if is_by_policy else WARNING, message=f"{describe_trouble(trouble)}; {remedy(trouble)}"
         )

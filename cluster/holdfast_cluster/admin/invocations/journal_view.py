@@ -9,7 +9,7 @@ A frame is a *command* that the handler issued, or a *notification* that deliver
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -319,6 +319,7 @@ assert _COMMANDS.keys() == COMMAND_MESSAGES.keys(), "every command has a descrip
 
 LOOK_BACK_FRAMES_MAX = 2_000
 """Limit on the frames that are searched for open commands, which are usually near the end of the journal."""
+_PAGE_FRAMES = 32
 
 
 class OpenCommand(msgspec.Struct, frozen=True):
@@ -331,19 +332,19 @@ class OpenCommand(msgspec.Struct, frozen=True):
 
 
 def open_commands(
-    row: Invocation, storage: TableReader, wanted: Collection[int] | None = None
+    row: Invocation,
+    storage: TableReader,
+    wanted: Collection[int] | None = None,
+    *,
+    frames_max: int = LOOK_BACK_FRAMES_MAX,
 ) -> dict[int, OpenCommand]:
     """Return the commands without a result, by completion id, in journal order. ``wanted`` restricts the ids."""
     sub = t.sortable_id(row.id)
     found: dict[int, OpenCommand] = {}
     withdrawn: set[int] = set()
-    first = max(0, row.journal_length - LOOK_BACK_FRAMES_MAX)
-    for index in range(row.journal_length - 1, first - 1, -1):
+    for frame in _frames_backwards(storage, sub, max(0, row.journal_length - frames_max), row.journal_length):
         if wanted is not None and len(found) == len(wanted):
             break
-        frame = storage.get(t.JOURNAL, sub, index.to_bytes(4, "big"))
-        if frame is None:
-            continue
         code = HEADER.unpack_from(frame.raw)[0]
         if not is_command(code):
             continue
@@ -356,3 +357,9 @@ def open_commands(
         if storage.get(t.COMPLETED_COMMANDS, sub, completion_key(number)) is None:
             found[number] = OpenCommand(code, frame.raw[HEADER_BYTES:], shown, frame.appended_ms)
     return dict(reversed(found.items()))
+
+
+def _frames_backwards(storage: TableReader, sub: bytes, first: int, end: int) -> Iterator[t.Frame]:
+    for page_end in range(end, first, -_PAGE_FRAMES):
+        start = max(first, page_end - _PAGE_FRAMES)
+        yield from reversed([frame for _, frame in storage.scan(t.JOURNAL, sub, t.number_key(start), page_end - start)])

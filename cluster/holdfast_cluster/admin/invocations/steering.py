@@ -45,7 +45,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id, encode_invocation_id
 
 T = TypeVar("T")
 
@@ -287,6 +287,13 @@ async def run_in_batches(ids: Sequence[str], steer_one: Callable[[str], Coroutin
             started += [tasks.create_task(steer_one(each)) for each in ids[start : start + BATCH_SIZE]]
             await asyncio.wait(started[start:], timeout=BATCH_WAIT_SECONDS)
     return [task.result() for task in started]
+
+
+def decode_id(text: str) -> bytes:
+    try:
+        return decode_invocation_id(text)
+    except MalformedIdentifier as error:
+        raise InvalidRequest(f"id: {error}") from None
 
 
 def unknown_invocation(text: str) -> NotFound:

@@ -227,6 +227,8 @@ def _failure(row: Invocation) -> pb.Failure | None:
 
 
 ENTRIES_MAX = 1_000
+INLINE_ENTRIES_MAX = 100
+"""A longer journal is read in a worker thread."""
 ENTRY_BYTES_MAX = 64 * 1024
 """Larger bodies are described but not included."""
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024

@@ -496,6 +496,8 @@ def show_explanation(explanation: admin_pb2.Explanation) -> None:
     """Print the explanation as a tree, with each invocation below the one that waits for it."""
     explained = {item.invocation.id: item for item in explanation.invocations}
     _print_causes(explained, explanation.invocations[0], 0)
+    if explanation.incomplete:
+        click.echo("Not all waits were followed: there are too many, or a partition did not answer.")
     if explanation.deadlock:
         click.echo()
         click.echo(f"These invocations are deadlocked: {', '.join(explanation.deadlock)}.")
@@ -511,12 +513,16 @@ def _print_causes(
     status = "has failed" if invocation.failed else f"is {status_name(invocation).replace('_', ' ')}"
     click.echo(printable(f"{INDENT * depth}{target_text(invocation)} {status} ({invocation.id})"))
     margin = INDENT * (depth + 1)
-    if not item.causes:
+    if invocation.completed_at_ms:
         failure = f" with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
         click.echo(printable(f"{margin}it has ended{failure}"))
+    if item.calls:
+        total = sum(group.count for group in item.calls)
+        click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))
     for cause in item.causes:
         since = f" (in this state for {format_span(now_ms() - cause.since_ms)})" if cause.since_ms else ""
-        click.echo(printable(f"{margin}{cause.text}{since}"))
+        similar = f", and {cause.similar:,} more like it" if cause.similar else ""
+        click.echo(printable(f"{margin}{cause.text}{since}{similar}"))
         if cause.remedy:
             click.echo(printable(f"{margin}→ {advice(cause.remedy)}"))
         if cause.leads_to in explained:
@@ -524,5 +530,10 @@ def _print_causes(
         elif cause.leads_to:
             more = advice(f"`holdfast invocations why {cause.leads_to}` explains it, if it is not shown above")
             click.echo(f"{margin}→ {more}")
-    if item.more_causes:
-        click.echo(f"{margin}and {item.more_causes:,} more similar causes")
+    if others := item.more_causes - sum(cause.similar for cause in item.causes):
+        click.echo(f"{margin}and {others:,} more causes")
+
+
+def _group_text(group: admin_pb2.CallGroup) -> str:
+    failure = f" ({'the first: ' if group.count > 1 else ''}{group.failure})" if group.failure else ""
+    return f"{group.count:,} {group.state.replace('_', ' ')}{failure}"

@@ -175,6 +175,7 @@ export const journal = (id, from = 0, size = 1000) => rest("GET", `invocations/$
 export const logs = id => query(`SELECT at, level, logger, text, attempt FROM sys_logs WHERE id = ${quote(id)}`);
 export const stream = (id, from) => rest("GET", `invocations/${part(id)}/stream?from=${from}`);
 export const why = id => rest("GET", `invocations/${part(id)}/why`);
+export const calls = (id, page) => rest("GET", `invocations/${part(id)}/calls?${parameters(page)}`);
 export const cluster = () => rest("GET", "cluster-health");
 export const troubles = () => rest("GET", "troubles");
 export const history = minutes => rest("GET", `metrics/history?minutes=${minutes}`);

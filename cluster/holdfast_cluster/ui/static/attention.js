@@ -4,11 +4,12 @@ import * as api from "./api.js";
 import { performOnMatching } from "./bulk.js";
 import { count, number } from "./format.js";
 import { actionButton } from "./forms.js";
-import { toQueue } from "./limits.js";
-import { ago, icon, link, quiet, toObject, UNFINISHED_FILTER, url } from "./parts.js";
+import { holdersOf, toQueue } from "./limits.js";
+import { ago, icon, link, quiet, toObject, toReference, UNFINISHED_FILTER, url } from "./parts.js";
 import { actionLabel } from "./steering.js";
 
 const LIMITS_SHOWN = 10;
+const MEMBERS_SHOWN = 6;
 const SHAPES = { paused: ["paused", "paused"], failing: ["failed", "failed"], backing_off: ["backing-off", "backing-off"] };
 const ALARM = ["warning", "failed"];
 const SCHEDULE_WORDS = { schedule_blocked: " cannot be planned", schedule_failed: " failed", schedule_skipped: " skipped a run", schedule_missed: " missed runs" };
@@ -93,8 +94,33 @@ function trouble(one, load) {
 		const waiting = one.invocations > 0 && `${count(one.invocations, "invocation waits", "invocations wait")} for it. `;
 		return item(one.address, ALARM, [h("b", one.address), " is not responding", lasts], [waiting, why], button("deployments", "Deployments"));
 	}
+	if (one.kind === "deadlock") return deadlock(one, lasts);
+	if (one.kind === "limit_stuck") return stuckLimit(one, lasts);
 	if (one.kind === "stranded") return stranded(one, lasts);
 	return handlerTrouble(one, lasts, why, load);
+}
+
+function deadlock({ service, handler, invocation_id, involved }, lasts) {
+	const cycle = involved.slice(0, MEMBERS_SHOWN).map(one => [toReference(one), " → "]);
+	const detail = h("span.whole", cycle, involved.length > MEMBERS_SHOWN ? "…" : "the first");
+	return item(
+		`deadlock ${invocation_id}`,
+		ALARM,
+		["Deadlock: ", h("b", `${service}/${handler}`), " waits for itself", lasts],
+		detail,
+		button(`invocations/${invocation_id}`, "Show the cycle")
+	);
+}
+
+function stuckLimit(one, lasts) {
+	const detail = h("span.whole", link(toQueue(one.limit), {}, count(one.invocations, "call waits", "calls wait")), ". ", holdersOf(one));
+	return item(
+		`stuck ${one.limit}`,
+		["limits", "paused"],
+		["The limit ", h("b", one.limit), " has granted no permit", lasts],
+		detail,
+		button(`invocations/${one.invocation_id}`, "Show the cause")
+	);
 }
 
 function stranded({ service, handler, address, deployment_id, invocations: n, invocation_id, reason }, lasts) {

@@ -1,16 +1,18 @@
 // The page of one invocation: what it waits for, its timeline and journal, and the available actions.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { callTree } from "./calls.js";
+import { whySection } from "./causes.js";
 import { clock, count, duration, moment, number, pretty, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, richText, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
+import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
 import { completeAwakeable, sendSignal } from "./signals.js";
 import { ACTIONS, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
 
 const PART = 200;
 const ITEMS = 100;
-const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+const SHORT_TIMELINE_LANES = 20; // A longer timeline would hide the calls, so they go above it.
 /** A step is retried within its attempt, so several failures can have the same attempt number. */
 const describeAttempts = (first, last, times) =>
 	first.attempt < last.attempt ? `attempts ${first.attempt} to ${last.attempt}, the last ` : `attempt ${last.attempt}, ${times > 1 ? `${times} times, the last ` : ""}`;
@@ -22,6 +24,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	const items = []; // The items of the invocation's stream.
 	let next = 0,
 		hasExpired = false; // Whether the stream's items have been deleted.
+	const calls = callTree(id, draw);
+	let why = null, // The explanation, or { error }.
+		following = null; // The latest run of `followWaits`.
 	let scale = "auto",
 		name = id;
 
@@ -46,9 +51,15 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				callers.unshift(caller);
 			}
 			this.title = row.target;
-			return { row, journal, callees, callers, lines, why: row.completed_at ? null : await api.why(id) };
+			// Thousands of calls take a while to follow, so the page of a long journal opens without them.
+			const opensEarly = first.next && !following;
+			await following;
+			following = followWaits(row, first.next || called.length);
+			if (opensEarly) following.then(draw);
+			else await following;
+			return { row, journal, callees, callers, lines };
 		},
-		view({ row, journal, callees, callers, lines, why }) {
+		view({ row, journal, callees, callers, lines }) {
 			const createdAt = Date.parse(row.created_at),
 				now = row.completed_at ? Date.parse(row.completed_at) : Date.now();
 			const known = new Map(callees.map(callee => [callee.id, callee]));
@@ -70,9 +81,10 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					),
 				title(row),
 				about(row),
-				why?.invocations.length > 0 && whySection(why),
+				!row.completed_at && waits(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting),
 				failures(row, journal),
+				lanes.length > SHORT_TIMELINE_LANES && calls.view(),
 				row.completed_at && !journal.journal.length
 					? h("p.note", icon("warning"), "The journal has been removed: it is retained for journal_retention after completion.")
 					: timeline({
@@ -86,14 +98,14 @@ export default function invocation({ parts: [id], draw, load, go }) {
 							unfold,
 							again: may("operate") && !row.earlier_run_of && runAgain(row)
 						}),
+				lanes.length <= SHORT_TIMELINE_LANES && calls.view(),
 				h(
 					"div.pair",
 					body("Input", input?.detail),
 					row.completed_at &&
 						(row.completion_failure
 							? h("section", h("h2", "Failure"), h("pre.bad", row.completion_failure), journal.stacktrace && h("pre", trace(journal.stacktrace)))
-							: body("Result", journal.omitted_output_bytes ? `${number(journal.omitted_output_bytes)} bytes, too large to show` : journal.output)),
-					callees.length > 0 && family(callees)
+							: body("Result", journal.omitted_output_bytes ? `${number(journal.omitted_output_bytes)} bytes, too large to show` : journal.output))
 				),
 				!seesPayloads() && hiddenPayloads("The input, the result, the log and the stream are"),
 				hasExpired && part("Stream", warning("The stream has expired, and its items were removed: it is retained for stream_retention after completion.")),
@@ -110,6 +122,15 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			];
 		}
 	};
+
+	async function followWaits(row, mayHaveCalls) {
+		[why] = await Promise.all([!row.completed_at && api.why(id).catch(error => ({ error })), mayHaveCalls ? calls.load() : calls.clear()]);
+	}
+
+	function waits() {
+		if (why?.invocations) return whySection(why, load);
+		return h("section", { key: "why" }, why ? warning(`What it waits for is not known: ${why.error.message}`) : quiet("Finding out what it waits for…"));
+	}
 
 	/** Loads new stream items. Each part replaces all items from its index on. */
 	async function emitted() {
@@ -196,43 +217,6 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		]);
 	}
 
-	function whySection({ invocations, deadlock }) {
-		return h(
-			"section.waiting",
-			{ "aria-labelledby": "why" },
-			h("h2", { id: "why" }, deadlock.length ? "Deadlock: the invocation waits for itself" : "Waiting for"),
-			h(
-				"ol",
-				invocations.map(({ invocation: one, causes }) =>
-					h(
-						"li",
-						one.id === id
-							? h("span.unseen", "This invocation")
-							: h("p", toInvocation(one.id, [one.service, one.key, one.handler].filter(part => part != null).join("/")), quiet(` ${one.status.replace("_", " ")}`)),
-						causes.map(cause =>
-							h(
-								"div.cause",
-								h("p", sentence(cause.text), cause.since_ms > 0 && quiet(" (in this state for ", ago(cause.since_ms), ")")),
-								cause.remedy &&
-									h(
-										"p.remedy",
-										one.id !== id &&
-											["paused", "backing_off"].includes(one.status) &&
-											actionButton("operate", one.status === "paused" ? "Resume it…" : "Retry it now…", () => resume(one.id)),
-										h("span", sentence(cause.remedy))
-									)
-							)
-						)
-					)
-				)
-			)
-		);
-	}
-
-	async function resume(other) {
-		if (await perform("resume", await api.invocations(`id = ${api.quote(other)}`))) load();
-	}
-
 	/** Returns how the invocation can run again from a line of its timeline, if it can. */
 	function runAgain(row) {
 		if (ACTIONS.reset[1].includes(stateOf(row))) return { word: "Reset", from: lane => resetFrom(row, lane).then(() => load()) };
@@ -279,24 +263,6 @@ export default function invocation({ parts: [id], draw, load, go }) {
 
 	function body(name, text) {
 		return text != null && seesPayloads() && h("section", h("h2", name), h("pre", pretty(text) || "(empty)"));
-	}
-
-	function family(callees) {
-		return part(
-			"Calls",
-			h(
-				"ul.list",
-				callees.map(callee =>
-					h(
-						"li",
-						{ key: callee.id },
-						link(`invocations/${callee.id}`, {}, state(stateOf(callee), ""), target(callee)),
-						quiet(callee.completed_at ? duration(took(callee)) : [stateOf(callee).replace("-", " "), " for ", ago(callee.created_at)]),
-						callee.completion_failure && h("code.bad", callee.completion_failure)
-					)
-				)
-			)
-		);
 	}
 
 	function entries({ journal: all, size }, createdAt) {

@@ -3,10 +3,11 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, previewList, warning } from "./forms.js";
-import { ago, coversCluster, empty, grid, head, incomplete, link, part, quiet, state, toast, until, url } from "./parts.js";
+import { ago, coversCluster, empty, grid, head, incomplete, link, part, quiet, state, toast, toReference, until, url } from "./parts.js";
 
 const UNLIMITED_AT_ONCE = 1_000_000_000;
 const SHOWN = 200;
+const HOLDERS_SHOWN = 3;
 
 /** Returns whether a rule's pattern matches a limit's name. A * matches the rest of a part, but by itself no scope. */
 function matches(pattern, name) {
@@ -27,6 +28,12 @@ export function toQueue(name) {
 	return `invocations?where=${url(`waiting_for LIKE ${api.like(JSON.stringify(cause).slice(1))}`)}`;
 }
 
+/** Names the oldest holders in the trouble of a stuck limit. */
+export const holdersOf = ({ involved }) => [
+	involved.slice(0, HOLDERS_SHOWN).map((one, n) => [n ? ", " : "Held by ", toReference(one)]),
+	involved.length > HOLDERS_SHOWN && " and others"
+];
+
 /** Returns the limits in the metadata of services and handlers. One without a name is named after its owner. */
 export function declaredLimits(services) {
 	const owners = services.flatMap(service => [[service.name, service], ...service.handlers.map(one => [`${service.name}/${one.name}`, one])]);
@@ -41,10 +48,10 @@ export default function limits({ load }) {
 		title: "Limits",
 		every: 2500,
 		async load() {
-			const [usage, services] = await Promise.all([api.limits(), api.services()]);
-			return { ...usage, declared: declaredLimits(services), owners: services.map(service => service.name) };
+			const [usage, services, { troubles }] = await Promise.all([api.limits(), api.services(), api.troubles()]);
+			return { ...usage, troubles, declared: declaredLimits(services), owners: services.map(service => service.name) };
 		},
-		view({ limits: used, rules, declared, owners, missing }) {
+		view({ limits: used, rules, declared, owners, missing, troubles }) {
 			// A token that is limited to services may set only the limits that are named after those.
 			const maySet = pattern => coversCluster() || owners.includes(pattern.split("/")[0]);
 			const edit = (label, pattern) =>
@@ -70,7 +77,11 @@ export default function limits({ load }) {
 			};
 			const usageRow = one => [
 				one.name,
-				[h("b", one.name), one.rule && quiet(" by a rule")],
+				[
+					h("b", one.name),
+					one.rule && quiet(" by a rule"),
+					troubles.filter(({ limit }) => limit === one.name).map(stuck => h("p", "No permit was granted for ", ago(stuck.since_ms), ". ", holdersOf(stuck)))
+				],
 				concurrency(one, "unlimited"),
 				[
 					one.rate_used != null && one.rate && quiet(`${number(one.rate_used)} of `),

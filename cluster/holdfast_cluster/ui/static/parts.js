@@ -19,6 +19,7 @@ const SHAPES = {
 	call: "M3 8h9.5M9 4.5L12.5 8 9 11.5",
 	sleep: "M12.5 9.8A5.2 5.2 0 1 1 6.5 3.3a4.3 4.3 0 0 0 6 6.5z",
 	state: "M3 4.5c0-2.5 10-2.5 10 0v7c0 2.5-10 2.5-10 0zM3 4.5c0 2.5 10 2.5 10 0",
+	fold: "M6 3.5L10.5 8 6 12.5",
 	copy: "M5.5 5.5h8v8h-8zM10.5 5.5v-3h-8v8h3",
 	home: "M2.5 7.5L8 3l5.5 4.5v6h-11z",
 	invocations: "M2.5 4h7M5.5 8h8M3.5 12h5",
@@ -47,6 +48,9 @@ export const state = (name, word = name.replace("-", " ")) => h("span", { class:
 export const url = encodeURIComponent;
 export const link = (to, props, ...children) => h("a", { href: pageUrl(to), ...props }, ...children);
 export const toInvocation = (id, ...children) => link(`invocations/${url(id)}`, {}, ...children);
+/** Links to an invocation by its target and the end of its id. A key in a scope is shown as @scope/key. */
+export const toReference = ({ id, service, key, handler }) =>
+	toInvocation(id, [service, key?.replace("\x1f", "@").replace("\x1f", "/"), handler].filter(Boolean).join("/"), quiet(` …${id.slice(-8)}`));
 const dated = time => ({ datetime: new Date(time).toISOString(), title: moment(time) });
 export const ago = iso => h("time", dated(iso), since(iso) < 60_000 ? `${Math.max(0, Math.floor(since(iso) / 1000))} s` : duration(since(iso)));
 export const until = iso => {

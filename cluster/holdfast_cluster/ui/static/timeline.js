@@ -261,7 +261,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 
 	return h(
 		"section.timeline",
-		{ "aria-labelledby": "time" },
+		{ key: "timeline", "aria-labelledby": "time" },
 		h(
 			"div.row",
 			h("h2", { id: "time" }, "Timeline"),

@@ -1,0 +1,1 @@
+"""What invocations wait for: their causes, their calls, stuck limits and deadlocks."""

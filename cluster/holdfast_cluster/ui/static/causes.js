@@ -1,0 +1,62 @@
+// What an invocation waits for, as a tree: each invocation is shown below the cause that leads to it, with its repair.
+import { h } from "./dom.js";
+import * as api from "./api.js";
+import { callState } from "./calls.js";
+import { count, number } from "./format.js";
+import { actionButton, warning } from "./forms.js";
+import { ago, link, quiet, richText, toInvocation, toReference } from "./parts.js";
+import { perform } from "./steering.js";
+
+const INDENTED_DEPTH_MAX = 4;
+const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
+const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+
+/** Renders the response of `api.why`. `load` is called after an action. */
+export function whySection({ invocations, deadlock, incomplete }, load) {
+	const [root] = invocations,
+		unshown = new Map(invocations.map(one => [one.invocation.id, one]));
+	const title = deadlock.includes(root.invocation.id) ? "Deadlock: the invocation waits for itself" : deadlock.length ? "Waiting for a deadlock" : "Waiting for";
+	return h(
+		"section.waiting",
+		{ key: "why", "aria-labelledby": "why" },
+		h("h2", { id: "why" }, title),
+		deadlock.length > 0 && warning(`${count(deadlock.length, "invocation")} wait for each other in a cycle. Cancel or kill one of them, and the others go on.`),
+		causesOf(root, 0),
+		incomplete && warning("Not all waits were followed: there are too many, or a partition did not answer.")
+	);
+
+	function causesOf({ invocation, causes, more_causes }, depth) {
+		unshown.delete(invocation.id);
+		const others = causes.reduce((left, cause) => left - cause.similar, more_causes);
+		return [causes.map(cause => causeView(cause, depth)), others > 0 && h("p.cause.quiet", `And ${count(others, "more cause")}.`)];
+	}
+
+	function causeView(cause, depth) {
+		const next = unshown.get(cause.leads_to);
+		return h(
+			"div.cause",
+			h(
+				"p",
+				sentence(cause.text),
+				cause.since_ms > 0 && quiet(" (in this state for ", ago(cause.since_ms), ")"),
+				cause.similar > 0 && h("b", `, and ${number(cause.similar)} more like it`),
+				!next && cause.leads_to && (deadlock.includes(cause.leads_to) ? h("b", ", which leads back into the cycle") : [" ", toInvocation(cause.leads_to, "Open")])
+			),
+			cause.remedy && h("p.remedy", h("span", sentence(cause.remedy)), cause.usage && link("limits", {}, "Change the limit")),
+			next && h(depth < INDENTED_DEPTH_MAX ? "div.branch" : "div", { key: cause.leads_to }, heading(next.invocation, cause), causesOf(next, depth + 1))
+		);
+	}
+
+	function heading(invocation, cause) {
+		const { id, status, failed } = invocation;
+		const button = (verb, label) => actionButton("operate", label, async () => (await perform(verb, await api.invocations(`id = ${api.quote(id)}`))) && load());
+		const isInTheWay = status !== "completed" && (cause.kind === "holder" || cause.kind === "object" || deadlock.includes(id));
+		return h(
+			"p.awaited",
+			toReference(invocation),
+			callState(failed ? "failed" : status),
+			RESUMPTIONS[status] && button("resume", RESUMPTIONS[status]),
+			isInTheWay && [button("cancel", "Cancel it…"), button("kill", "Kill it…")]
+		);
+	}
+}

@@ -1,0 +1,224 @@
+"""Large and stuck work: groups of calls, the holders of limits, deadlocks, and what restricted tokens see of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.waits import blockages, inquiry
+from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
+from holdfast_cluster.routing.router import Router
+from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_partition_processor.machine.invocation.queries import callees
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.flow import Flow, Limit, Use
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import protocol_pb2
+from holdfast_proto.framing import MessageType
+from holdfast_proto.identifiers import encode_invocation_id as name_of
+
+from .conftest import PARTITIONS, MemoryNode
+from .test_explanation import call, suspend
+
+SHOP = Caller("shop", services=("shop",))
+MINUTE = 60_000
+
+
+class Work:
+    """Arranges invocations in place of their handlers, and asks the admin service about them."""
+
+    def __init__(self, node: MemoryNode) -> None:
+        self.node = node
+        self.admin = AdminServicer(node)
+        self._delivered: set[tuple[int, int, bytes]] = set()
+
+    def deliver(self) -> None:
+        partitions = self.node.partitions
+        for source, target in [(0, 1), (1, 0)] * 3:
+            for sub, message in list(partitions[source].storage.scan(t.OUTBOX, target.to_bytes(2, "big"))):
+                if (source, target, sub) not in self._delivered:
+                    self._delivered.add((source, target, sub))
+                    partitions[target].submit(message)
+
+    def calls(self, caller: bytes, service: str, keys: Any, **also: Any) -> list[bytes]:
+        """Let an invocation call these objects and suspend, and return the callees."""
+        frames = [call(2 * number + 1, service, str(key)) for number, key in enumerate(keys)]
+        self.node.effects(caller, *frames, suspend(waiting_completions=range(2, 2 * len(frames) + 1, 2), **also))
+        self.deliver()
+        return list(callees(self.node.of(caller).storage, caller))
+
+    def finish(self, invocation_id: bytes) -> None:
+        output = protocol_pb2.OutputCommandMessage(value=protocol_pb2.Value(content=b"1")).SerializeToString()
+        self.node.effects(invocation_id, c.StoredFrame(MessageType.OUTPUT, output), c.StoredFrame(MessageType.END, b""))
+
+    def fail(self, invocation_id: bytes, message: str) -> None:
+        self.node.of(invocation_id).submit(c.AttemptFailed(invocation_id, 1, c.Failure(500, message), c.Pause()))
+
+    def limited(self, number: int, service: str, **limits: int) -> bytes:
+        invocation_id = bytes([number * 101 % 256]) + number.to_bytes(23, "big")
+        flow = Flow(tuple(Use(name, Limit(at_once)) for name, at_once in limits.items()), key=str(number))
+        target = c.Target(service, "run", None, c.HandlerType.SERVICE)
+        self.node.of(invocation_id).submit(c.Invoke(invocation_id, target, b"", flow=flow))
+        self.deliver()
+        return invocation_id
+
+    async def why(self, invocation_id: bytes, caller: Caller = ANYONE) -> pb.Explanation:
+        request = pb.InvocationRequest(id=name_of(invocation_id))
+        return await self.admin.execute(self.admin.ExplainInvocation, request, caller)
+
+    async def listed(self, invocation_id: bytes, caller: Caller = ANYONE, **fields: Any) -> pb.ListCallsResponse:
+        request = pb.ListCallsRequest(id=name_of(invocation_id), **fields)
+        return await self.admin.execute(self.admin.ListCalls, request, caller)
+
+    async def troubles(self, after_ms: int, caller: Caller = ANYONE) -> list[pb.Trouble]:
+        self.node.now_ms += after_ms
+        await self.admin.blockages.check(self.node.now_ms)
+        return list((await self.admin.execute(self.admin.ListTroubles, pb.ListTroublesRequest(), caller)).troubles)
+
+
+@pytest.fixture
+async def work(node: MemoryNode) -> Work:
+    return Work(node)
+
+
+def counts(groups: Any) -> list[tuple[int, str, str]]:
+    return [(each.count, each.state, each.failure) for each in groups]
+
+
+def holders(explanation: pb.Explanation) -> list[str]:
+    return [cause.leads_to for cause in explanation.invocations[0].causes if cause.kind == pb.Cause.HOLDER]
+
+
+async def test_an_early_failing_child_is_found_in_a_long_journal(work: Work) -> None:
+    parent = work.node.invoke(1)
+    children = work.calls(parent, "shop", range(1_000))
+    work.fail(children[2], "KeyError: 2")
+    for child in children[3:]:
+        work.finish(child)
+    work.deliver()
+    work.node.effects(parent, suspend(waiting_completions=[2, 4, 6]), attempt=2)
+    first, second, *_ = (await work.why(parent)).invocations
+    assert counts(first.calls) == [(1, "paused", "KeyError: 2"), (2, "running", ""), (997, "succeeded", "")]
+    assert (second.invocation.id, second.causes[0].kind) == (name_of(children[2]), pb.Cause.PAUSED)
+    page = await work.listed(parent, state="succeeded", offset=995)
+    assert (page.total, [each.callee.key for each in page.calls]) == (997, ["998", "999"])
+    for wrong in ({"state": "done"}, {"state": ""}, {"page_size": 201}):
+        with pytest.raises(InvalidRequest):
+            await work.listed(parent, **wrong)
+
+
+async def test_a_failing_grandchild_is_found_behind_equal_children(work: Work) -> None:
+    parent = work.node.invoke(1)
+    children = work.calls(parent, "shop", range(70))
+    grandchildren = [work.calls(child, "bank", [number])[0] for number, child in enumerate(children)]
+    work.fail(grandchildren[66], "KeyError: 66")
+    explained = (await work.why(parent)).invocations
+    assert [each.invocation.id for each in explained[1:3]] == [name_of(children[66]), name_of(grandchildren[66])]
+    assert [cause.similar for cause in explained[0].causes] == [0, 68]
+    first = (await work.listed(parent)).calls[0]
+    assert (first.callee.key, first.fault.id, first.has_calls) == ("66", name_of(grandchildren[66]), True)
+
+
+async def test_errors_are_grouped_by_type_unless_they_are_hidden(work: Work) -> None:
+    parent = work.node.invoke(1)
+    for number, child in enumerate(work.calls(parent, "shop", range(9))):
+        work.fail(child, f"{'KeyError' if number < 8 else 'OSError'}: {number}")
+    assert [cause.similar for cause in (await work.why(parent)).invocations[0].causes] == [7, 0]
+    status_only = Caller("status", payloads=False)
+    hidden = await work.why(parent, status_only)
+    assert [cause.similar for cause in hidden.invocations[0].causes] == [8]
+    assert "Error" not in f"{hidden} {await work.listed(parent, status_only)}"
+
+
+async def test_what_another_service_does_changes_nothing_that_a_token_sees(work: Work) -> None:
+    parent = work.node.invoke(1, "shop", key="own")
+    children = work.calls(parent, "vault", range(6))
+    before = await work.why(parent, SHOP), await work.listed(parent, SHOP)
+    work.fail(children[3], "secret")
+    work.fail(work.calls(children[4], "shop", ["behind"])[0], "own, but behind another service")
+    assert (await work.why(parent, SHOP), await work.listed(parent, SHOP)) == before
+    assert counts(before[1].groups) == [(6, "unknown", "")]
+    for ask in (work.why, work.listed):
+        with pytest.raises(NotFound):
+            await ask(children[4], SHOP)
+
+
+async def test_a_stuck_limit_names_the_holders_that_the_token_covers(work: Work) -> None:
+    own, other, waiter = (work.limited(n, service, smtp=2) for n, service in enumerate(["shop", "vault", "shop"]))
+    assert holders(await work.why(waiter)) == [name_of(own), name_of(other)]
+    assert await work.troubles(0) == []
+    [stuck] = await work.troubles(MINUTE)
+    assert (stuck.kind, stuck.limit, stuck.invocation_id) == (pb.Trouble.LIMIT_STUCK, "smtp", name_of(waiter))
+    assert [each.id for each in stuck.involved] == [name_of(own), name_of(other)]
+    for seen in (str(await work.why(waiter, SHOP)), str(await work.troubles(0, SHOP))):
+        assert (name_of(own) in seen, name_of(other) in seen, "vault" in seen) == (True, False, False)
+
+
+async def test_a_limit_whose_queue_moves_is_not_stuck(work: Work) -> None:
+    for running in [work.limited(number, "shop", smtp=1) for number in range(8)]:
+        assert await work.troubles(20_000) == []
+        work.finish(running)
+        work.deliver()
+
+
+async def test_a_holder_that_waits_for_a_second_limit_is_followed(work: Work) -> None:
+    ids = [work.limited(1, "shop", b=1), work.limited(2, "shop", a=1, b=1), work.limited(3, "shop", a=1)]
+    assert [each.invocation.id for each in (await work.why(ids[2])).invocations] == [*map(name_of, reversed(ids))]
+
+
+async def test_a_deadlock_is_reported_once_and_until_it_is_broken(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blockages, "PAGE_ROWS", 2)
+    for number in range(10):
+        work.node.invoke(10 + number, "idle", key=str(number))
+    one, other = work.node.invoke(1, "shop", key="a"), work.node.invoke(2, "vault", key="b")
+    work.calls(one, "vault", "bb")
+    work.calls(other, "shop", "a")
+    outsider = work.node.invoke(3)
+    work.calls(outsider, "shop", "xyza")
+    assert {name_of(one), name_of(other)} < set((await work.why(outsider)).deadlock)
+    reports = [await work.troubles(MINUTE) for _ in range(12)]
+    assert [[each.kind for each in report] for report in reports[6:]] == [[pb.Trouble.DEADLOCK]] * 6
+    for caller, own in ((SHOP, one), (Caller("vault", services=("vault",)), other)):
+        assert (await work.troubles(0, caller), list((await work.why(own, caller)).deadlock)) == ([], [])
+    work.node.of(one).submit(c.PauseInvocation(one))
+    assert await work.troubles(MINUTE) == []
+
+
+async def test_a_cycle_that_a_signal_can_end_is_no_deadlock(work: Work) -> None:
+    one, other = work.node.invoke(1, "shop", key="a"), work.node.invoke(2, "shop", key="b")
+    work.calls(one, "shop", "b")
+    work.calls(other, "shop", "a", waiting_named_signals=["give up"])
+    assert (list((await work.why(one)).deadlock), await work.troubles(MINUTE)) == ([], [])
+
+
+@pytest.mark.parametrize("refusal", [EarlierRelease, NoLeader])
+async def test_a_leader_that_is_outdated_or_lost(work: Work, monkeypatch: pytest.MonkeyPatch, refusal: Any) -> None:
+    parent = work.node.invoke(1)
+    children = work.calls(parent, "shop", range(8))
+    remote = next(each for each in children if work.node.of(each) is not work.node.of(parent))
+    for child in set(children) - {remote}:
+        work.finish(child)
+    work.fail(remote, "secret")
+    request = pb.InvocationRequest(id=name_of(remote)).SerializeToString()
+    as_before = await work.admin.administration(inquiry.EXPLAIN, request)
+    assert not pb.Explanation.FromString(as_before).invocations[0].causes[0].detail, "it would not be redacted"
+
+    async def at_leader(router: Router, partition: int, method: str, body: bytes, **_: Any) -> bytes:
+        if partition == work.node.of(parent).partition:
+            return await work.admin.administration(method, body)
+        if method != inquiry.EXPLAIN:
+            raise refusal(partition)
+        if body != request:
+            raise NotFound("purged")
+        return as_before
+
+    monkeypatch.setattr(inquiry, "at_leader", at_leader)
+    work.node.router = Router(PARTITIONS, alone=False)
+    work.node.of(parent).is_leading = False  # Without an invoker, a leader takes it for not started.
+    explanation = await work.why(parent)
+    assert (explanation.incomplete, "secret" in str(explanation)) == (refusal is NoLeader, refusal is EarlierRelease)
+    assert "secret" not in str(await work.why(parent, Caller("status", payloads=False)))

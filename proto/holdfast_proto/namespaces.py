@@ -17,6 +17,8 @@ DEFAULT_NAME = "default"
 NAMESPACE_HEADER = "holdfast-namespace"
 """The HTTP header and gRPC metadata in which a request names its namespace."""
 NAMESPACE_VARIABLE = "HOLDFAST_NAMESPACE"
+METHOD_SUFFIX = "InNamespace"
+"""Nodes serve each gRPC method under a second name with this suffix; see `method_path`."""
 
 SEPARATOR = "\N{PROPORTION}"
 """Ends the prefix of a stored name. It reads like ``::`` in logs, which existing names of limits may well contain."""
@@ -25,6 +27,7 @@ REFERENCE_SEPARATOR = "::"
 
 NAME_CHARACTERS_MAX = 40
 _NAME = re.compile(rf"[a-z](?:[a-z0-9-]{{0,{NAME_CHARACTERS_MAX - 2}}}[a-z0-9])?")
+_PREFIX = re.compile(rf"(?<![a-z0-9{SEPARATOR}-]){_NAME.pattern}{SEPARATOR}")
 
 
 class BadNamespace(ValueError):
@@ -75,6 +78,19 @@ def local_name(stored: str) -> str:
 def local_text(namespace: str, message: str) -> str:
     """Return a node's own message without the prefix of its reader's namespace. Never apply it to users' values."""
     return message.replace(namespace + SEPARATOR, "") if namespace else message
+
+
+def without_prefixes(message: str) -> str:
+    """Like `local_text`, for a message that can only be about its reader's namespace."""
+    return _PREFIX.sub("", message) if SEPARATOR in message else message
+
+
+def method_path(path: str, namespace: str | None) -> str:
+    """Return the gRPC path for a client that names a namespace.
+
+    A release without namespaces would ignore the metadata and act in the default one. It refuses this path.
+    """
+    return path + METHOD_SUFFIX if namespace else path
 
 
 def resolve_reference(namespace: str, reference: str) -> str:

@@ -34,7 +34,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._session import Handlers, Session
 from holdfast._session_host import SessionHost
 from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, BackOff, Dialer
-from holdfast._worker.membership import SERVICE, Membership
+from holdfast._worker.membership import Membership
 from holdfast._worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
@@ -294,7 +294,7 @@ class Connector(SessionHost):
         }
         metadata = [*self._dialer.metadata(), *((name.encode(), value.encode()) for name, value in named.items())]
         async with self._connect(route.target, route.connect_seconds_max) as connection:
-            call = start_call(connection, SERVICE + "Session", route.target, self._dialer.has_tls, metadata)
+            call = start_call(connection, self._dialer.path_of("Session"), route.target, self._dialer.has_tls, metadata)
             ended: asyncio.Future[CallFailed] = asyncio.get_running_loop().create_future()
             session = self._run_session(call, lambda code, details: ended.set_result(CallFailed(code, details)))
             session.on_drain = lambda: None  # `drain` polls for the acknowledgement.

@@ -103,6 +103,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
+from holdfast_proto.namespaces import NAMESPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -594,7 +595,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
         try:
             return await self.execute(operation, request, grpc_caller())
         except AdminError as error:
-            await context.abort(error.status, error.message)
+            namespace = grpc_caller().namespace  # A client needs it to compute ids, and its token may have chosen it.
+            await context.abort(error.status, error.message, ((NAMESPACE_HEADER, namespace),) if namespace else ())
         except Exception:
             logger.exception("%s failed", operation.name)
             await context.abort(grpc.StatusCode.INTERNAL, f"{operation.name} failed; the node's log has the details")

@@ -30,7 +30,7 @@ from holdfast_cluster.ingress.stream_reading import StreamPages
 from holdfast_cluster.ingress.stream_urls import StreamUrls
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, TimedOut, Unregistered, bad_request
 from holdfast_cluster.routing.messages import Want
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.guards import OPERATOR_METADATA, grpc_caller
 from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
@@ -39,6 +39,7 @@ from holdfast_proto import ingress_pb2_grpc
 from holdfast_proto import protocol_pb2 as protocol
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import DEFAULT, qualify
 from holdfast_proto.workflow_messages import START_HEADER
 
 logger = logging.getLogger(__name__)
@@ -500,10 +501,9 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Call
     if not target.service or not target.handler:
         raise bad_request("target.service and target.handler must be set")
     key = target.key if target.HasField("key") else None
-    if caller.services is None:
-        return ingress.callee(target.service, target.handler, key)
-    ingress.check_service(target.service, caller)
-    return ingress.callee(target.service, target.handler, key).for_caller(caller)
+    if caller is ANYONE:
+        return ingress.callee(qualify(DEFAULT, target.service), target.handler, key)
+    return ingress.callee(ingress.service_for(caller, target.service), target.handler, key).for_caller(caller)
 
 
 def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | None, str | None]:
@@ -523,7 +523,8 @@ def _run_start(ingress: Ingress, request: pb.SignalRequest) -> Invoke | None:
     headers = {name.lower(): value for name, value in request.headers.items()}
     if START_HEADER not in headers or not request.invocation.HasField("workflow"):
         raise bad_request(f"a signal takes headers only to start a run: name a workflow key, and send {START_HEADER}")
-    name, key = request.invocation.workflow.workflow_name, request.invocation.workflow.workflow_key
+    workflow = request.invocation.workflow
+    name, key = ingress.service_for(grpc_caller(), workflow.workflow_name), workflow.workflow_key
     return ingress.run_start(name, key, lambda run: of_grpc(headers.items(), run.allowed_secrets), grpc_caller())
 
 
@@ -533,13 +534,13 @@ def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:
         case "invocation_id":
             return parse_invocation_id(request.invocation_id)
         case "workflow":
-            ingress.check_service(request.workflow.workflow_name, grpc_caller())
-            return ingress.invocation_of_workflow(request.workflow.workflow_name, request.workflow.workflow_key)
+            name = ingress.service_for(grpc_caller(), request.workflow.workflow_name)
+            return ingress.invocation_of_workflow(name, request.workflow.workflow_key)
         case "idempotent_request":
             wanted = request.idempotent_request
-            ingress.check_service(wanted.service_name, grpc_caller())
+            name = ingress.service_for(grpc_caller(), wanted.service_name)
             key = wanted.service_key if wanted.HasField("service_key") else None
-            return ingress.invocation_of_key(wanted.service_name, key, wanted.handler_name, wanted.idempotency_key)
+            return ingress.invocation_of_key(name, key, wanted.handler_name, wanted.idempotency_key)
         case _:
             raise bad_request("target must be an invocation id, a workflow or an idempotent request")
 

@@ -52,7 +52,7 @@ from holdfast_cluster.ingress.payloads import (
 from holdfast_cluster.ingress.publishing import Event, PublishRequest
 from holdfast_cluster.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.ingress.stream_reading import ENDED, EventStream
-from holdfast_cluster.ingress.stream_urls import StreamUrls
+from holdfast_cluster.ingress.stream_urls import StreamUrls, in_namespace_of_url
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.routing.messages import Accepted, Answer, Want
 from holdfast_cluster.security.caller import Caller
@@ -64,6 +64,7 @@ from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
+from holdfast_proto.namespaces import DEFAULT, local_name, qualify
 from holdfast_proto.text import Unreadable, json_bytes
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -144,7 +145,7 @@ class IngressHttp:
         self._urls = urls or StreamUrls(ingress)
         self._tasks: set[asyncio.Task[None]] = set()
         self._headers = InputHeaders()
-        self._plans: dict[bytes, Plan] = {}
+        self._plans: dict[tuple[str, bytes], Plan] = {}  # By namespace and target.
         self._plans_of: Catalog | None = None
 
     def __call__(self, request: Request, responder: Responder) -> None:
@@ -190,7 +191,7 @@ class IngressHttp:
         if catalog is not self._plans_of or len(self._plans) >= PLANS_MAX:
             self._plans.clear()
             self._plans_of = catalog
-        plan = self._plans.get(request.target)
+        plan = self._plans.get((DEFAULT if request.caller is None else http_caller(request).namespace, request.target))
         if plan is not None and request.method in routes.CALL_METHODS:
             if request.caller is not None:
                 self._ingress.check_service(plan.callee.call.target.service, http_caller(request))
@@ -202,22 +203,24 @@ class IngressHttp:
 
     def _route(self, request: Request, responder: Responder) -> None:
         ingress, caller = self._ingress, http_caller(request)
-        route = routes.parse_route(request.method, request.target, ingress.is_keyed)
+        route = routes.parse_route(
+            request.method, request.target, lambda name: ingress.is_keyed(qualify(caller.namespace, name))
+        )
         match route:
             case routes.CallRoute():
-                ingress.check_service(route.service, caller)
-                as_restate = route.long or ingress.uses_restate_sdk(route.service)
+                service = ingress.service_for(caller, route.service)
+                as_restate = route.long or ingress.uses_restate_sdk(service)
                 key = route.key
                 if route.scope or route.limit_key:
                     _check_scope(route.scope, route.limit_key)
                     key = None if key is None else scope.within(route.scope, key)
-                callee = ingress.callee(route.service, route.handler, key, as_restate)
+                callee = ingress.callee(service, route.handler, key, as_restate)
                 if request.method == b"HEAD":  # Some webhook senders probe an address with HEAD before they use it.
                     responder.respond(200, CORS)
                     return
                 plan = Plan(callee, route.send, route.delay_ms, route.scope, route.limit_key, _supersedes(callee))
                 if not callee.may_exist:  # a workflow's run is called once for each key
-                    self._plans[request.target] = plan
+                    self._plans[caller.namespace, request.target] = plan
                 self._start(plan, request, responder)
             case routes.CompleteAwakeable():
                 signal = HttpSignal(ingress, responder)
@@ -228,6 +231,7 @@ class IngressHttp:
             case routes.Find(mode=mode, coordinates=coordinates):
                 self._find(mode, coordinates or _coordinates(request.body), caller, responder)
             case routes.ReadStream(coordinates=coordinates, offset=offset):
+                caller = in_namespace_of_url(caller, request.target.partition(b"?")[2])
                 self._stream(self._named(coordinates, caller), offset, request, responder, partial(_known, caller))
             case routes.SignStreamUrl():
                 if request.body.strip() not in (b"", b"{}"):
@@ -304,10 +308,11 @@ class IngressHttp:
         ingress = self._ingress
         pending = REQUEST_CLASSES[mode](ingress, responder)
         if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
-            if not caller.covers(coordinates.name):
-                raise IngressError(403, caller.not_covered(coordinates.name))
-            ingress.check_public_workflow(coordinates.name)
-            invocation_id = workflow_id(coordinates.name, coordinates.key)
+            name = qualify(caller.namespace, coordinates.name)
+            if not caller.covers(name):
+                raise IngressError(403, caller.not_covered(name))
+            ingress.check_public_workflow(name)
+            invocation_id = workflow_id(name, coordinates.key)
         else:
             invocation_id = self._named(coordinates, caller)
         ingress.attach(pending, invocation_id, WANTS[mode], caller=caller)
@@ -352,7 +357,8 @@ class IngressHttp:
         def headers(callee: Callee) -> bytes:
             return self._headers.of_http(request.headers, request.target, callee.allowed_secrets)
 
-        return self._ingress.run_start(coordinates.name, coordinates.key, headers, caller)
+        workflow = self._ingress.service_for(caller, coordinates.name)
+        return self._ingress.run_start(workflow, coordinates.key, headers, caller)
 
     def _named(self, coordinates: routes.Coordinates, caller: Caller) -> bytes:
         """Return the id of the invocation that the coordinates name. Raises IngressError."""
@@ -360,12 +366,11 @@ class IngressHttp:
             case routes.ById(invocation_id=text):
                 return parse_invocation_id(text)
             case routes.ByWorkflow(name=name, key=key):
-                self._ingress.check_service(name, caller)
-                return self._ingress.invocation_of_workflow(name, key)
+                return self._ingress.invocation_of_workflow(self._ingress.service_for(caller, name), key)
             case routes.ByIdempotencyKey():
-                self._ingress.check_service(coordinates.service, caller)
+                service = self._ingress.service_for(caller, coordinates.service)
                 return self._ingress.invocation_of_key(
-                    coordinates.service, coordinates.key, coordinates.handler, coordinates.idempotency_key,
+                    service, coordinates.key, coordinates.handler, coordinates.idempotency_key,
                     may_be_empty=True,
                 )  # fmt: skip
             case _:
@@ -567,7 +572,9 @@ def _health(ingress: Ingress, caller: Caller, responder: Responder) -> None:
     if not ingress.ready:
         refuse(responder, ingress.not_ready())
         return
-    _respond_json(responder, 200, {"services": list(filter(caller.covers, ingress.catalog.services))})
+    _respond_json(
+        responder, 200, {"services": [local_name(each) for each in ingress.catalog.services if caller.covers(each)]}
+    )
 
 
 def _respond_json(responder: Responder, status: int, answer: object, headers: bytes = b"") -> None:

@@ -30,12 +30,13 @@ import grpc.aio
 from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.payloads import of_grpc
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_partition_processor.leader.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.namespaces import qualify
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2
@@ -133,7 +134,7 @@ class IngestStream:
         name = producer.encode()
         if not 0 < len(name) <= PRODUCER_NAME_BYTES_MAX:
             raise bad_request(f"producer must have 1 to {PRODUCER_NAME_BYTES_MAX} bytes, not {len(name)}")
-        key = sha256(name).digest()[:PRODUCER_BYTES]
+        key = sha256(qualify(self._caller.namespace, producer).encode()).digest()[:PRODUCER_BYTES]
         if self._producer not in (b"", key):
             raise bad_request(f"producer {producer!r} differs from the stream's first; a stream has one producer")
         self._producer, self._producer_name = key, producer
@@ -196,10 +197,11 @@ class IngestStream:
         IngressError.
         """
         target = record.target
+        service = qualify(self._caller.namespace, target.service)
         if self._caller.services is not None:
-            self._check_restrictions(target.service)
-        callee = self._ingress.callee(target.service, target.handler, target.key if target.HasField("key") else None)
-        if self._caller.services is not None:
+            self._check_restrictions(service)
+        callee = self._ingress.callee(service, target.handler, target.key if target.HasField("key") else None)
+        if self._caller is not ANYONE:
             callee = callee.for_caller(self._caller)
         headers = {name.lower(): value for name, value in record.headers.items()}
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
@@ -213,11 +215,11 @@ class IngestStream:
     def _check_restrictions(self, service: str) -> None:
         """Raise IngressError unless a caller that is limited to services may send a record to this one.
 
-        Producers' names are shared by the cluster. Under the name of another service's producer, a record with a high
+        Producers' names are shared by a namespace. Under the name of another service's producer, a record with a high
         offset would make partitions drop that producer's records as duplicates.
         """
         self._ingress.check_service(service, self._caller)
-        if not self._caller.owns(self._producer_name, self._ingress.catalog.services):
+        if not self._caller.owns(qualify(self._caller.namespace, self._producer_name), self._ingress.catalog.services):
             example = f"{service}/{self._producer_name}"
             raise IngressError(
                 403, f"with this token, a producer's name must start with its service, as in {example!r}"

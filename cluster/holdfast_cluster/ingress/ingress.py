@@ -55,7 +55,7 @@ from holdfast_cluster.routing.messages import (
     Want,
 )
 from holdfast_cluster.routing.router import Router
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import ANONYMOUS, Caller
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import (
@@ -93,6 +93,7 @@ from holdfast_partition_processor.model.ids import (
 from holdfast_partition_processor.model.release import (
     ENDINGS_FORMAT,
     EVENTS_FORMAT,
+    NAMESPACES_FORMAT,
     RESET_FORMAT,
     WORKFLOW_MESSAGES_FORMAT,
     UpgradeIncomplete,
@@ -100,6 +101,7 @@ from holdfast_partition_processor.model.release import (
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -157,10 +159,10 @@ class Callee(msgspec.Struct, frozen=True):
     latency: LatencyCounts
     allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
     as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
-    limited_caller: Caller | None = None  # the sender, if its token is limited to services
+    caller: Caller | None = None  # the sender, if it has a token
 
     def for_caller(self, caller: Caller) -> Callee:
-        return self if caller.services is None else replace(self, limited_caller=caller)
+        return self if caller.name == ANONYMOUS and caller.services is None else replace(self, caller=caller)
 
 
 class Ingress:
@@ -234,6 +236,13 @@ class Ingress:
         )  # fmt: skip
 
     # ------------------------------------------------------------ resolving names
+
+    def service_for(self, caller: Caller, name: str) -> str:
+        """Return the stored name of the service that a client has named. Raises IngressError like `check_service`."""
+        service = qualify(caller.namespace, name)
+        if caller.services is not None:
+            self.check_service(service, caller)
+        return service
 
     def check_service(self, service: str, caller: Caller) -> None:
         """Raise IngressError 403 or 404 if the caller is limited to services, and ``service`` is not one of them.
@@ -423,12 +432,14 @@ class Ingress:
     ) -> None:  # fmt: skip
         """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask_for(caller, request, Attach(invocation_id, want, public_only=not as_operator))
+        self._ask_for(
+            caller, request, Attach(invocation_id, want, public_only=not as_operator, namespace=caller.namespace)
+        )
 
     def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int, caller: Caller) -> None:
         """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask_for(caller, request, ReadStream(invocation_id, offset, public_only=True))
+        self._ask_for(caller, request, ReadStream(invocation_id, offset, public_only=True, namespace=caller.namespace))
 
     def complete_awakeable(
         self, request: SignalRequest, awakeable_id: str, value: bytes | None, reason: str | None, caller: Caller
@@ -440,7 +451,7 @@ class Ingress:
             raise bad_request(str(error)) from None
         notification = self._with_outcome(pb.Notification(signal_id=signal), value, reason)
         self._prepare(request, invocation_id)
-        self._ask_for(caller, request, Submit(NotifySignal(invocation_id, notification)))
+        self._ask_for(caller, request, Submit(NotifySignal(invocation_id, notification, namespace=caller.namespace)))
 
     def signal(
         self, request: SignalRequest, invocation_id: bytes, name: str, value: bytes | None, reason: str | None,
@@ -457,7 +468,7 @@ class Ingress:
         # The id lets the next leader recognise the signal if it is sent again.
         sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
         self._prepare(request, invocation_id)
-        signal = NotifySignal(invocation_id, notification, sent_id=sent_id, start=start)
+        signal = NotifySignal(invocation_id, notification, sent_id=sent_id, start=start, namespace=caller.namespace)
         if start is None:
             self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
         else:  # The run may not exist, and `run_start` has checked that the caller may call it.
@@ -488,7 +499,7 @@ class Ingress:
         event.check()
         if behind := self._behind(EVENTS_FORMAT):
             raise IngressError(503, f"events: {UpgradeIncomplete(behind)}")
-        self._prepare(request, topic_id(event.name, event.key))
+        self._prepare(request, topic_id(qualify(caller.namespace, event.name), event.key))
         self._outstanding[request] = None
 
         def submit() -> None:
@@ -508,7 +519,7 @@ class Ingress:
     def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
         self._prepare(request, invocation_id)
-        self._ask_for(caller, request, Submit(Cancel(invocation_id)))
+        self._ask_for(caller, request, Submit(Cancel(invocation_id, namespace=caller.namespace)))
 
     def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
         """Return the response content type of the deployment that ran the handler, or else of the latest one."""
@@ -590,6 +601,9 @@ class Ingress:
 
     def _ask_for(self, caller: Caller, request: IngressRequest, question: Question) -> None:
         """Like `_ask`, for a question about an existing invocation, which must belong to the caller's services."""
+        # A leader of an earlier release would overlook the namespace.
+        if caller.namespace and (behind := self._behind(NAMESPACES_FORMAT)):
+            raise IngressError(503, f"namespaces: {UpgradeIncomplete(behind)}")
         if caller.services is None:
             self._ask(request, question)
         else:
@@ -661,6 +675,7 @@ class Ingress:
             completion_retention_ms=completion_ms,
             journal_retention_ms=journal_ms,
             flow=flow,
+            caller="" if callee.caller is None else callee.caller.name,
         )
         if flow is not None and flow.gather is not None:
             command = replace(command, stamp=self._next_stamp())
@@ -695,7 +710,7 @@ class Ingress:
             raise ingress_error.from_catalog(error) from None
         if execute_at_ms:
             raise bad_request("an update that starts its run takes no delay")
-        return self.run_start(target.service, target.key or "", lambda _: headers, callee.limited_caller)
+        return self.run_start(target.service, target.key or "", lambda _: headers, callee.caller)
 
     def _next_stamp(self) -> Stamp:
         last = self._last_stamp
@@ -704,13 +719,13 @@ class Ingress:
 
     def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
         """Return the limits that apply to this call. Raises IngressError."""
-        call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers))
+        call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers), callee.call.target.namespace)
         try:
             flow = self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
         except CatalogError as error:
             raise ingress_error.from_catalog(error) from None
-        if flow is not None and (caller := callee.limited_caller) is not None:
-            what = forbidden_use(self._catalog(), caller.services or (), flow, call_data.headers)
+        if flow is not None and (caller := callee.caller) is not None and caller.services is not None:
+            what = forbidden_use(self._catalog(), caller.services, flow, call_data.headers)
             if what is not None:
                 raise IngressError(403, caller.needs_all_services(what))
         if flow is not None and flow.gather is not None and flow.gather.batch and len(body) > flow.gather.batch_bytes:

@@ -15,7 +15,7 @@ from holdfast_cluster.ingress.requests import IngressRequest, RequestTracker
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.ingress_error import IngressError, bad_request
 from holdfast_cluster.routing.messages import Answer, Replied
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import ANONYMOUS, Caller
 from holdfast_partition_processor.catalog.catalog import IDEMPOTENCY_KEY_BYTES_MAX, Catalog, CatalogError
 from holdfast_partition_processor.catalog.flow_rules import headers_of
 from holdfast_partition_processor.catalog.limit_owners import forbidden_use
@@ -25,6 +25,7 @@ from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.ids import event_id, topic_id
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.namespaces import qualify
 
 DIGEST_BYTES = 16
 TOKEN_BYTES_MAX = 64
@@ -66,19 +67,20 @@ class Event(msgspec.Struct, frozen=True):
 
 def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) -> PublishEvent:
     """Return the command that publishes an event. ``fresh`` are unique bytes. Raises IngressError."""
-    topic, token = topic_id(event.name, event.key), event.token or fresh
-    if not all(caller.covers(service) for service, _ in catalog.subscribers.get(event.name, ())):
+    name = qualify(caller.namespace, event.name)
+    topic, token = topic_id(name, event.key), event.token or fresh
+    if not all(caller.covers(service) for service, _ in catalog.subscribers.get(name, ())):
         raise IngressError(403, caller.needs_all_services(f"the event {event.name}, which other services handle,"))
     try:
         headers = pb.InputCommandMessage.FromString(event.headers).headers
-        subscribers = tuple(catalog.subscribers_of(event.name, event.key, event.value, headers))
+        subscribers = tuple(catalog.subscribers_of(name, event.key, event.value, headers))
     except CatalogError as error:
         raise ingress_error.from_catalog(error) from None
     for subscriber in subscribers:
         _check_subscriber(event, catalog, caller, subscriber)
     return PublishEvent(
         id=topic,
-        name=event.name,
+        name=name,
         key=event.key,
         event_id=event_id(topic, caller.services, token if event.idempotency_key is None else event.idempotency_key),
         value=event.value,
@@ -88,6 +90,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         retention_ms=event.retention_ms or events.RETENTION_MS,
         may_repeat=True,
         token=token,
+        caller="" if caller.name == ANONYMOUS else caller.name,
         digest=b"" if event.is_encoded else sha256(event.value).digest()[:DIGEST_BYTES],  # Ciphertexts always differ.
     )
 

@@ -23,7 +23,7 @@ from holdfast_cluster.ingress.ingress import Ingress
 from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.routing.messages import Answer, Result, StreamRead
-from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.model.stream import StreamPart
 from holdfast_proto.identifiers import encode_invocation_id
 
@@ -78,7 +78,7 @@ class StreamPages(AsyncIterator[StreamRead]):
                 if not page.settled:
                     page.abandon()
             self._offset, self._has_ended = answer.next, answer.result is not None
-            self._caller = ANYONE  # The first page has shown that the caller may read this stream.
+            self._caller = Caller(namespace=self._caller.namespace)  # The first page has checked the service.
             return answer
         raise StopAsyncIteration
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import ceil
+from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -17,14 +18,17 @@ from holdfast_cluster.ingress.requests import IngressRequest
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.routing.ingress_error import RETRY_SECONDS, IngressError, bad_request
 from holdfast_cluster.routing.messages import Answer, Want
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import Caller, ForbiddenNamespace
 from holdfast_cluster.security.permissions import ROLES, Permission
 from holdfast_cluster.security.stream_signature import Signature
 from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import DEFAULT_NAME, NAMESPACE_HEADER, BadNamespace
 from holdfast_proto.quantity import format_duration
 
 STREAM_PATH = "/holdfast/stream/"
+NAMESPACE_PARAMETER = NAMESPACE_HEADER
+"""An EventSource can't send a header either, so a stream's URL names its namespace."""
 LIFETIME_MS_DEFAULT = 15 * 60_000
 LIFETIME_MS_MIN = 1_000
 LIFETIME_MS_MAX = 24 * 3_600_000
@@ -74,6 +78,8 @@ class StreamUrls:
             if entry.expires is not None:
                 expires_s = min(expires_s, int(entry.expires.timestamp()))
             path += "?" + Signature.create(key, invocation_id, expires_s, caller.name, entry).query()
+        if caller.namespace:
+            path += f"{'&' if '?' in path else '?'}{NAMESPACE_PARAMETER}={caller.namespace}"
         return StreamUrl(self._base_url().removesuffix("/") + path, path, expires_s * 1000)
 
     async def verify(self, invocation_id: bytes, query: bytes) -> Caller:
@@ -91,7 +97,7 @@ class StreamUrls:
             raise IngressError(401, "this URL has expired: ask the app for a new one")
         if Permission.CALL not in ROLES[entry.role]:
             raise invalid
-        return entry.caller(signature.token_name)
+        return in_namespace_of_url(entry.caller(signature.token_name), query, default=DEFAULT_NAME)
 
     async def _check_readable(self, invocation_id: bytes, caller: Caller) -> None:
         """Raise IngressError unless the invocation exists, is public, and belongs to one of the caller's services."""
@@ -102,6 +108,17 @@ class StreamUrls:
         finally:
             if not request.settled:
                 request.abandon()
+
+
+def in_namespace_of_url(caller: Caller, query: bytes, default: str | None = None) -> Caller:
+    """Return the reader of a stream whose URL has this query. Raises IngressError 400 or 403."""
+    named = dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get(NAMESPACE_PARAMETER, default)
+    try:
+        return caller if named is None else caller.choose(named)
+    except BadNamespace as error:
+        raise bad_request(str(error)) from None
+    except ForbiddenNamespace as error:
+        raise IngressError(403, str(error)) from None
 
 
 async def _key(signer: Signer) -> bytes:

@@ -105,7 +105,7 @@ from holdfast_partition_processor.model.release import WORKER_ROSTER_FORMAT
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.namespaces import METHOD_SUFFIX, namespace_of
 from holdfast_proto.session import Limits
 from holdfast_proto.text import format_address
 
@@ -215,7 +215,8 @@ class Node:
         administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.serve_newest
         administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older
         self._workers = WorkersServicer(self, tokens, administration.audit)
-        administration.internal_methods[REGISTER_WORKER] = self._workers.register_at_leader
+        for method in (REGISTER_WORKER, REGISTER_WORKER + METHOD_SUFFIX):
+            administration.internal_methods[method] = self._workers.register_at_leader
         self._versions = VersionKeeper(
             self, self.deployment_admin, lambda: self.maintenance.others, config.workers, clock_ms
         )

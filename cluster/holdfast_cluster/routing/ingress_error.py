@@ -24,6 +24,7 @@ from holdfast_cluster.http.message import STATUS_NOT_READY
 from holdfast_log.types import LogError, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.catalog.catalog import CatalogError, UnknownHandler, UnknownService
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import without_prefixes
 
 RETRY_SECONDS = 1
 IS_PRIVATE = "is private: only other handlers may"
@@ -36,6 +37,7 @@ class IngressError(Exception):
     def __init__(
         self, code: int, message: str, *, retry_after_seconds: int | None = None, invocation_id: bytes | None = None
     ) -> None:
+        message = without_prefixes(message)
         super().__init__(message)
         self.code = code
         self.message = message

@@ -124,9 +124,9 @@ class LocalLeader(RequestHolder):
                         self._confirm(request, partial(self._signal_if_public, request, question.command))
                     else:
                         self._submit(request, question.command)
-                case Attach(id=invocation_id, want=want, public_only=public_only):
+                case Attach(id=invocation_id, want=want, public_only=public_only, namespace=namespace):
                     request.id = invocation_id
-                    self._confirm(request, partial(self._attach, request, want, public_only))
+                    self._confirm(request, partial(self._attach, request, want, public_only, namespace))
                 case ReadStream(id=invocation_id):
                     request.id = invocation_id
                     if self.processor.invocation(invocation_id) is None:
@@ -216,7 +216,7 @@ class LocalLeader(RequestHolder):
         """Submit a signal if its invocation is public. A signal for an unknown invocation is not submitted, because a
         private one could be created just before it.
         """
-        row = self.processor.invocation(signal.id)
+        row = self._invocation_in(signal.namespace, signal.id)
         if row is None:
             self._answer(request, Replied(Outcome.NOT_FOUND))
         elif not self._refuse_if_private(request, row.target):
@@ -308,9 +308,13 @@ class LocalLeader(RequestHolder):
 
         self.processor.confirm(confirmed)
 
-    def _attach(self, request: Request, want: Want, public_only: bool) -> None:
+    def _invocation_in(self, namespace: str | None, invocation_id: bytes) -> Invocation | None:
+        row = self.processor.invocation(invocation_id)
+        return row if row is not None and namespace in (None, row.target.namespace) else None
+
+    def _attach(self, request: Request, want: Want, public_only: bool, namespace: str | None) -> None:
         """Respond with the result or the stage of an existing invocation, or wait for its result."""
-        row = self.processor.invocation(request.id)
+        row = self._invocation_in(namespace, request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
             return
@@ -338,7 +342,7 @@ class LocalLeader(RequestHolder):
         """Answer with the available items of the stream, or wait for more."""
         question, processor = request.question, self.processor
         assert isinstance(question, ReadStream), "only stream readers wait for items"
-        row = processor.invocation(request.id)
+        row = self._invocation_in(question.namespace, request.id)
         if row is None:
             self._refuse(request, ingress_error.not_found(request.id))
             return

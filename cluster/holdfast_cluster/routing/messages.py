@@ -58,6 +58,8 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag=3):
     id: bytes
     want: Want = Want.RESULT
     public_only: bool = False
+    namespace: str | None = None
+    """If set, an invocation of another namespace is not found."""
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -84,11 +86,12 @@ class Administer(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class ReadStream(msgspec.Struct, frozen=True, array_like=True, tag=35):
-    """Read an invocation's stream from ``offset`` on. ``public_only`` has the same meaning as in `Attach`."""
+    """Read an invocation's stream from ``offset`` on. The last two fields are as in `Attach`."""
 
     id: bytes
     offset: int = 0
     public_only: bool = False
+    namespace: str | None = None
 
 
 Question: TypeAlias = StartCall | StartSend | Attach | Submit | Deployments | Administer | ReadStream

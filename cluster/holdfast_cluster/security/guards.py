@@ -20,7 +20,7 @@ from holdfast_cluster.http.server_state import Handler
 from holdfast_cluster.security.caller import ANYONE, Caller, ForbiddenNamespace
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
-from holdfast_proto.namespaces import NAMESPACE_HEADER, BadNamespace
+from holdfast_proto.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
 
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
@@ -164,7 +164,8 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
-        handler, needed = await continuation(details), self.permission_for(details.method)
+        path = details.method.removesuffix(METHOD_SUFFIX)
+        handler, needed = await continuation(details), self.permission_for(path)
         if handler is None or needed is None:
             return handler
         metadata = details.invocation_metadata
@@ -179,7 +180,7 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
             status, message = _STATUS[caller], caller.message(needed)
         elif needed is Permission.DESCRIBE:
             return handler
-        elif caller.reaches_cluster or details.method in self._checks_services:
+        elif caller.reaches_cluster or path in self._checks_services:
             try:
                 _CALLER.set(caller.choose(",".join(named) if named else None))
                 return handler
@@ -189,7 +190,7 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
                 status, message = grpc.StatusCode.PERMISSION_DENIED, str(error)
         else:
             status = grpc.StatusCode.PERMISSION_DENIED
-            message = caller.needs_cluster(details.method.rpartition(".")[2])
+            message = caller.needs_cluster(path.rpartition(".")[2])
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:

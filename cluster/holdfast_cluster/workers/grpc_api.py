@@ -27,12 +27,14 @@ from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
 from holdfast_cluster.routing.catalog_cache import CatalogCache
+from holdfast_cluster.security.caller import ForbiddenNamespace
+from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_cluster.workers.relay import Relay, Tunnel
 from holdfast_partition_processor.catalog.newer_fields import declared_types
 from holdfast_partition_processor.catalog.registration import Manifest, RegistrationOutcome
-from holdfast_partition_processor.catalog.schedule_options import schedule_message
+from holdfast_partition_processor.catalog.schedule_options import schedule_inputs
 from holdfast_partition_processor.catalog.worker_versions import (
     WorkerOffer,
     is_newcomer,
@@ -41,11 +43,12 @@ from holdfast_partition_processor.catalog.worker_versions import (
     store_conflict,
     superseded_services,
 )
-from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX, DiscoveryError, validate
+from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX, DiscoveryError, in_namespace, validate
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import worker_pb2 as pb
 from holdfast_proto import workers
+from holdfast_proto.namespaces import display_name, local_name, local_text, method_path, namespace_of, qualify
 from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
@@ -170,24 +173,26 @@ class WorkersServicer:
 
     async def _register(self, request: pb.RegisterRequest, context: Context) -> pb.RegisterResponse:
         authorization = _metadata(context).get("authorization")
-        await self._authorize(context, [service.name for service in request.manifest.services])
+        namespace = grpc_caller().namespace
+        await self._authorize(context, [qualify(namespace, service.name) for service in request.manifest.services])
         caller, audited = audit.caller_name(authorization), pb.RegisterRequest(version=request.version)
         try:
             if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
                 raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
             request.token_services[:] = self._token_services(authorization)
+            request.version = qualify(namespace, request.version)  # It tells the leader the namespace.
             router, serialized = self._node.router, request.SerializeToString()
             if router.alone:
                 answer = await self.register_at_leader(serialized)
             else:
-                answer = await at_leader(router, CATALOG_PARTITION, REGISTER_WORKER, serialized)
+                answer = await at_leader(router, CATALOG_PARTITION, method_path(REGISTER_WORKER, namespace), serialized)
         except EarlierRelease as error:
             await _abort(context, NotUpgraded.status, error.message)
         except AdminError as error:
-            message = error.message
+            message = local_text(namespace, error.message)
             if error.status is Refused.status and await self._is_foreign_version(request.version, context):
                 message = (  # The leader's refusal lists the services of that version.
-                    f"version {request.version!r} is registered with other services, which the token {caller!r} may "
+                    f"version {audited.version!r} is registered with other services, which the token {caller!r} may "
                     "not serve. Give each app and each release a HOLDFAST_VERSION of its own, or leave it unset"
                 )
             self._audit.failed(caller, REGISTER_WORKER, audited, error.status, message)
@@ -209,12 +214,10 @@ class WorkersServicer:
             return False
         await self._catch_up(context)
         deployment = self._node.catalog.by_address(workers.address_of_version(version))
-        return deployment is not None and self._is_foreign(deployment, context)
+        return deployment is not None and self._is_foreign(deployment)
 
-    def _is_foreign(self, deployment: Deployment, context: Context) -> bool:
-        authorization = _metadata(context).get("authorization", "")
-        services = [service.name for service in deployment.services]
-        return self._tokens is not None and bool(self._tokens.excluded_services(authorization, services))
+    def _is_foreign(self, deployment: Deployment) -> bool:
+        return not all(grpc_caller().covers(service.name) for service in deployment.services)
 
     async def _catch_up(self, context: Context) -> None:
         """Wait until this node's catalog is current, or abort the call."""
@@ -231,9 +234,10 @@ class WorkersServicer:
     async def register_at_leader(self, serialized: bytes) -> bytes:
         """Serve a RegisterRequest as the leader of the catalog's partition. Raises AdminError."""
         request = pb.RegisterRequest.FromString(serialized)
+        namespace = namespace_of(request.version)
         try:
-            workers.check_version(request.version)
-            manifest = validate(request.manifest)
+            workers.check_version(local_name(request.version))
+            manifest = in_namespace(namespace, validate(request.manifest))
         except ValueError as error:
             raise InvalidRequest(str(error)) from None
         except DiscoveryError as error:
@@ -248,19 +252,15 @@ class WorkersServicer:
         registration = await self._node.deployment_admin.register_version(offer)
         catalog = self._node.catalog
         deployment = catalog.deployments.get(registration.deployment.id, registration.deployment)
-        schedules = [spec for service in deployment.services for spec in service.schedules]
+        warnings = [*split_release_warnings(catalog, offer), *renaming_warnings(catalog, deployment), conflict]
         return pb.RegisterResponse(
             deployment_id=deployment.id,
             created=registration.outcome is RegistrationOutcome.CREATED,
-            notes=registration.notes,
-            superseded=superseded_services(catalog, deployment),
+            notes=[local_text(namespace, note) for note in registration.notes],
+            superseded=map(local_name, superseded_services(catalog, deployment)),
             share=deployment.use.share,
-            warnings=[
-                *split_release_warnings(catalog, offer),
-                *renaming_warnings(catalog, deployment),
-                *filter(None, [conflict]),
-            ],
-            schedule_inputs={spec.name: schedule_message(spec).input for spec in schedules},
+            warnings=[local_text(namespace, warning) for warning in warnings if warning],
+            schedule_inputs=schedule_inputs(deployment.services),
         ).SerializeToString()
 
     def _has_workers(self, deployment: Deployment) -> bool:
@@ -282,10 +282,14 @@ class WorkersServicer:
         if deployment_id not in node.catalog.deployments:
             await self._catch_up(context)
         deployment = node.catalog.deployments.get(deployment_id)
-        if deployment is None or workers.version_at(deployment.address) is None:
+        if (
+            deployment is None
+            or workers.version_at(deployment.address) is None
+            or deployment.namespace != grpc_caller().namespace
+        ):
             message = f"deployment {deployment_id[:80]!r} is not a registered version of workers"
             await _abort(context, grpc.StatusCode.NOT_FOUND, message)
-        if self._is_foreign(deployment, context):
+        if self._is_foreign(deployment):
             name = audit.caller_name(_metadata(context).get("authorization"))
             message = f"the token {name!r} may not serve all services of {deployment.id}"
             await _abort(context, grpc.StatusCode.PERMISSION_DENIED, message)
@@ -299,9 +303,13 @@ class WorkersServicer:
         """Return why the token may not serve ``services``, or None if it may."""
         if self._tokens is None:
             return None
-        if isinstance(refusal := self._tokens.peek(authorization, Permission.SERVE), Refusal):
-            return str(refusal.value[1])
-        if excluded := self._tokens.excluded_services(authorization or "", services):
+        if isinstance(caller := self._tokens.peek(authorization, Permission.SERVE), Refusal):
+            return str(caller.value[1])
+        try:
+            caller = caller.choose(display_name(grpc_caller().namespace))
+        except ForbiddenNamespace as error:
+            return str(error)
+        if excluded := [local_name(service) for service in services if not caller.covers(service)]:
             name = audit.caller_name(authorization)
             return f"the token {name!r} may not serve {one_line(', '.join(excluded), 200)}"
         return None
@@ -359,7 +367,8 @@ class WorkersServicer:
 def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> WorkerOffer:
     """Raises InvalidRequest."""
     names = {service.name for service in manifest.services}
-    if any(name not in names or len(store) > NAME_CHARACTERS_MAX for name, store in request.stores.items()):
+    stores = {qualify(namespace_of(request.version), name): store for name, store in request.stores.items()}
+    if any(name not in names or len(store) > NAME_CHARACTERS_MAX for name, store in stores.items()):
         raise InvalidRequest("stores must have a short id for some of the worker's services")
     if len(request.types) > workers.TYPES_CHARACTERS_MAX:
         raise InvalidRequest(f"types has more than {workers.TYPES_CHARACTERS_MAX} characters")
@@ -374,7 +383,7 @@ def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> Worke
         source=one_line(request.source),
         token_services=tuple(request.token_services),
         types=request.types,
-        stores=tuple(sorted(request.stores.items())),
+        stores=tuple(sorted(stores.items())),
     )
 
 

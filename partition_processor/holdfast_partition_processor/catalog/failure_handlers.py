@@ -10,13 +10,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from holdfast_partition_processor.catalog.flow_rules import BadFlow, FlowRules, stored_declared
 from holdfast_partition_processor.model.command import Handler, HandlerType, Service
 from holdfast_partition_processor.model.flow import FailureHandler, Flow
+from holdfast_proto.namespaces import local_name, namespace_of, qualify
 
 
 def declared_by(service: Service, handler: Handler) -> tuple[str, str] | None:
     """Return the names of the handler's failure handler. That of a service applies to all its handlers but itself."""
     own = stored_declared(handler.metadata).on_failure
     shared = stored_declared(service.metadata).on_failure
-    return own or (None if shared == (service.name, handler.name) else shared)
+    names = own or (None if shared == (local_name(service.name), handler.name) else shared)
+    return None if names is None else (qualify(namespace_of(service.name), names[0]), names[1])
 
 
 def describe(flows: FlowRules, service: Service, handler: Handler, journal_retention_ms: int) -> FailureHandler:

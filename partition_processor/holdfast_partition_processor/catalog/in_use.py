@@ -119,7 +119,7 @@ def stores_of(deployment: Deployment) -> dict[str, str]:
 
 def has_renamed(new: Deployment, old: Deployment) -> bool:
     """Return whether ``new`` serves one of the databases of ``old`` under a name that ``old`` lacks."""
-    before = stores_of(old)
+    before = stores_of(old) if old.namespace == new.namespace else {}
     return any(store in before.values() and service not in before for service, store in stores_of(new).items())
 
 

@@ -4,16 +4,17 @@ The names ``SERVICE``, ``SERVICE/…``, ``SERVICE:…`` and ``@SERVICE`` belong 
 cluster: code may share them, but a limited worker can't change the numbers that another service has declared, and a
 limited client enters only those that its own services declare.
 
-``patterns`` are the services of the token: names, or prefixes that end in ``*``.
+``patterns`` are the services of the token: names, or prefixes that end in ``*``. Like them, the names that are
+compared here are local to one namespace.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.catalog.flow_rules import (
     FAIR_HEADER,
     PRIORITY_HEADER,
@@ -25,8 +26,10 @@ from holdfast_partition_processor.catalog.flow_rules import (
     stored_declared,
 )
 from holdfast_partition_processor.catalog.rule_book import matches
-from holdfast_partition_processor.model.command import Deployment, Service
+from holdfast_partition_processor.model.command import Deployment, ResolvedCall, Service
 from holdfast_partition_processor.model.flow import SCOPE, Flow
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.namespaces import local_name, namespace_of, qualify, split
 from holdfast_proto.workers import covers
 
 TOKEN_METADATA = "holdfast.token_services"
@@ -39,9 +42,10 @@ _FIELD = re.compile(r"\{[^{}]*\}")
 
 def check_declarations(catalog: Catalog, patterns: Sequence[str], services: Sequence[Service]) -> None:
     """Raise BadFlow if a limited worker's services use another service's limit, or change the numbers of one."""
-    others = [each for row in catalog.deployments.values() for each in row.services if not covers(patterns, each.name)]
-    foreign = {each.name for each in others}
-    own = {each.name for each in services}
+    rows = [row for row in catalog.deployments.values() if row.namespace == namespace_of(services[0].name)]
+    others = [each for row in rows for each in row.services if not covers(patterns, local_name(each.name))]
+    foreign = {local_name(each.name) for each in others}
+    own = {local_name(each.name) for each in services}
     for service in services:
         for template in _templates_of(service):
             if _may_belong_to(template, foreign):
@@ -63,29 +67,39 @@ def check_declarations(catalog: Catalog, patterns: Sequence[str], services: Sequ
 def check_step(catalog: Catalog, deployment: Deployment, name: str) -> None:
     """Raise BadFlow if a limited token has registered the deployment, and the limit belongs to another service."""
     for key, patterns in deployment.metadata:
-        if key == TOKEN_METADATA and _is_foreign(catalog, patterns.split(), name):
-            raise BadFlow(f"the limit {name!r} belongs to another service than those of this worker's token")
+        if key == TOKEN_METADATA and _is_foreign(catalog, patterns.split(), *split(name)):
+            raise BadFlow(
+                f"the limit {local_name(name)!r} belongs to another service than those of this worker's token"
+            )
 
 
 def forbidden_use(catalog: Catalog, patterns: Sequence[str], flow: Flow, headers: Mapping[str, str]) -> str | None:
     """Return what a limited client may not do with this call, or None."""
-    for name in (use.name for use in flow.uses):
-        if _owner(name) in catalog.services and covers(patterns, _owner(name)):
+    for namespace, name in (split(use.name) for use in flow.uses):
+        if qualify(namespace, _owner(name)) in catalog.services and covers(patterns, _owner(name)):
             continue
-        users = {covers(patterns, service) for service in _services_that_declare(catalog, name)}
-        if True not in users and not _is_free_for_any_name(catalog, patterns, name):
+        users = {covers(patterns, service) for service in _services_that_declare(catalog, namespace, name)}
+        if True not in users and not _is_free_for_any_name(catalog, patterns, namespace, name):
             return f"the limit {name[:80]!r}, which they don't declare,"
         if False in users and (header := next((each for each in _QUEUE_HEADERS if each in headers), None)):
             return f"{header} under the limit {name[:80]!r}, which other services share,"
     return None
 
 
+def check_exported_call(catalog: Catalog, call: ResolvedCall, headers: Iterable[pb.Header]) -> None:
+    """Raise FlowRefused if a call from another namespace does more than a token for its one service could."""
+    named = {header.key.lower(): header.value for header in headers}
+    for flow in (call.flow, None if call.start is None else call.start.flow):
+        if flow is not None and forbidden_use(catalog, [local_name(call.target.service)], flow, named) is not None:
+            raise FlowRefused("a call from another namespace can't choose a limit, or its place under a shared one")
+
+
 def _owner(name: str) -> str:
     return _SEPARATOR.split(name.removeprefix(SCOPE), maxsplit=1)[0]
 
 
-def _is_foreign(catalog: Catalog, patterns: Sequence[str], name: str) -> bool:
-    return _owner(name) in catalog.services and not covers(patterns, _owner(name))
+def _is_foreign(catalog: Catalog, patterns: Sequence[str], namespace: str, name: str) -> bool:
+    return qualify(namespace, _owner(name)) in catalog.services and not covers(patterns, _owner(name))
 
 
 def _templates_of(service: Service) -> Iterator[Template]:
@@ -122,16 +136,27 @@ def _overlap(first: str, second: str) -> bool:
     return any(other) and starts_agree and (one[-1].endswith(other[-1]) or other[-1].endswith(one[-1]))
 
 
-def _services_that_declare(catalog: Catalog, name: str) -> set[str]:
-    declared = catalog.flows.book.services_by_name.items()
+def _declared_in(catalog: Catalog, namespace: str) -> Iterator[tuple[str, Iterator[str]]]:
+    """Yield each name or template in a namespace's code, with the services that are under it."""
+    for name, services in catalog.flows.book.services_by_name.items():
+        if namespace_of(name) == namespace:
+            yield local_name(name), map(local_name, services)
+
+
+def _services_that_declare(catalog: Catalog, namespace: str, name: str) -> set[str]:
+    declared = _declared_in(catalog, namespace)
     return {service for each, services in declared if _produces(each, name) for service in services}
 
 
-def _is_free_for_any_name(catalog: Catalog, patterns: Sequence[str], name: str) -> bool:
+def _is_free_for_any_name(catalog: Catalog, patterns: Sequence[str], namespace: str, name: str) -> bool:
     """Return whether nobody declares the name, and a service of the token has a template such as ``{key}``."""
-    if name.startswith(SCOPE) or _is_foreign(catalog, patterns, name) or _services_that_declare(catalog, name):
+    if (
+        name.startswith(SCOPE)
+        or _is_foreign(catalog, patterns, namespace, name)
+        or _services_that_declare(catalog, namespace, name)
+    ):
         return False
-    declared = catalog.flows.book.services_by_name.items()
+    declared = _declared_in(catalog, namespace)
     return any(
         covers(patterns, service) for each, services in declared if not any(_texts(each)) for service in services
     )

@@ -20,6 +20,7 @@ from holdfast_partition_processor.catalog.in_use import offers_of
 from holdfast_partition_processor.catalog.input_changes import REVERT_MS, times_in
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.schemas import Records, records_of
 from holdfast_proto.workers import version_at
 
@@ -44,12 +45,16 @@ def newer_fields(deployments: Iterable[Deployment]) -> dict[str, list[ep.NewerFi
     found: dict[str, dict[tuple[str, str], ep.NewerField]] = {}
     for lacking, having in sorted(pairs.values(), key=lambda pair: pair[1].first_seen_ms):
         for kind, name, default in _added(schemas[lacking.id], schemas[having.id]):
-            field = ep.NewerField(type=kind, name=name, default=default, version=version_at(having.address) or "")
+            field = ep.NewerField(type=kind, name=name, default=default, version=_version_of(having))
             field.since_ms, field.until_ms = _period(lacking, having, f"{kind}.{name}")
             if (earlier := found.setdefault(lacking.id, {}).get((kind, name))) is not None:
                 field.since_ms = min(field.since_ms, earlier.since_ms)
             found[lacking.id][kind, name] = field
     return {id: list(fields.values()) for id, fields in found.items()}
+
+
+def _version_of(deployment: Deployment) -> str:
+    return local_name(version_at(deployment.address) or "")
 
 
 def _period(lacking: Deployment, having: Deployment, path: str) -> tuple[int, int]:
@@ -78,7 +83,7 @@ def fields_for_move(of_source: Sequence[ep.NewerField], of_target: Iterable[ep.N
 
 def is_needed_by(fields: Iterable[ep.NewerField], version: Deployment, now_ms: int) -> bool:
     """Return whether one of the fields would be forgotten if the version were removed."""
-    name = version_at(version.address)
+    name = _version_of(version)
     return any(each.version == name and not 0 < each.until_ms < now_ms - REMOVED_FIELD_MS for each in fields)
 
 

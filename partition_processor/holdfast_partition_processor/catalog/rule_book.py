@@ -10,7 +10,8 @@ A limit's numbers come from the first of these that has any:
 Operators' rules are laid over that, the most specific one on top. Each replaces only what it sets: the concurrency, the
 rate, or both. A rule that sets neither lifts the limit.
 
-Names that start with ``@`` (`SCOPE`) are the limits of scopes, which are namespaces for keys.
+Names that start with ``@`` (`SCOPE`) are the limits of scopes, which separate keys. Templates and patterns apply only
+to the names of their own namespace.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from holdfast_partition_processor.model.flow import (
     LimitRules,
     Use,
 )
+from holdfast_proto.namespaces import local_name, namespace_of
 
 NAMES_CACHED_MAX = 10_000
 """Maximum number of cached look-ups; the cache is cleared when full."""
@@ -44,13 +46,14 @@ class RuleBook:
         self._own_names = {*self.handlers, *(path.partition("/")[0] for path in self.handlers)}
         self._literal_names = {name for names in self.handlers.values() for name in names}
         self._declared = {name: limit for name, limit in rules.declared if PLACEHOLDER not in name}
-        templates = [(name.split(PLACEHOLDER), limit) for name, limit in rules.declared if PLACEHOLDER in name]
-        templates.sort(key=lambda item: (-sum(map(len, item[0])), item[0]))
-        self._templates = [(texts, limit) for texts, limit in templates if any(texts)]
-        self._any_name = next((limit for texts, limit in templates if not any(texts)), NO_LIMIT)
+        self._templates = _split_by_namespace((each for each in rules.declared if PLACEHOLDER in each[0]), PLACEHOLDER)
+        for templates in self._templates.values():
+            templates.sort(key=lambda item: (-sum(map(len, item[0])), item[0]))
         self._exact = {name: limit for name, limit in rules.overrides if "*" not in name}
-        patterns = [(name.split("/"), limit) for name, limit in rules.overrides if "*" in name]
-        self._patterns = sorted(patterns, key=lambda item: [(-len(part), part) for part in item[0]], reverse=True)
+        self._patterns = _split_by_namespace((each for each in rules.overrides if "*" in each[0]), "/")
+        for patterns in self._patterns.values():
+            patterns.sort(key=lambda item: [(-len(part), part) for part in item[0]], reverse=True)
+        self._exports = frozenset(rules.exports)
         self._cache: dict[str, tuple[Limit | None, Use]] = {}
 
     @cached_property
@@ -61,6 +64,10 @@ class RuleBook:
             for name in names:
                 found.setdefault(name, set()).add(path.partition("/")[0])
         return found
+
+    def is_exported(self, service: str, handler: str, namespace: str) -> bool:
+        """Return whether the handlers of ``namespace`` may use this handler of another one."""
+        return (f"{service}/{handler}", namespace) in self._exports
 
     def is_own_name(self, name: str) -> bool:
         """Return whether ``name`` is the name of a registered service or handler."""
@@ -79,10 +86,10 @@ class RuleBook:
 
     def override(self, name: str, declared: Limit) -> Limit | None:
         """Return ``declared`` as changed by the operators' rules, or None if no rule matches ``name``."""
-        segments = name.split("/")
+        segments = local_name(name).split("/")
         matching = [
             limit
-            for pattern, limit in self._patterns
+            for pattern, limit in self._patterns.get(namespace_of(name), ())
             if len(pattern) == len(segments) and all(map(_fits, pattern, segments))
         ]
         if name in self._exact:
@@ -103,14 +110,23 @@ class RuleBook:
         if found is None:
             declared, default = self._declared.get(name), NO_LIMIT
             if declared is None and name not in self._own_names:
-                declared = next((limit for texts, limit in self._templates if matches(texts, name)), None)
-                if name not in self._literal_names and not name.startswith(SCOPE):
-                    default = self._any_name
+                templates, local = self._templates.get(namespace_of(name), ()), local_name(name)
+                declared = next((limit for texts, limit in templates if any(texts) and matches(texts, local)), None)
+                if name not in self._literal_names and not local.startswith(SCOPE):
+                    default = next((limit for texts, limit in templates if not any(texts)), NO_LIMIT)
             limit = default if declared is None else declared
             if len(self._cache) >= NAMES_CACHED_MAX:
                 self._cache.clear()
             found = self._cache[name] = declared, Use(name, limit, self.override(name, limit), self.version)
         return found
+
+
+def _split_by_namespace(rules: Iterable[tuple[str, Limit]], separator: str) -> dict[str, list[tuple[list[str], Limit]]]:
+    """Group rules by their namespace, each with the pieces of its local name."""
+    found: dict[str, list[tuple[list[str], Limit]]] = {}
+    for name, limit in rules:
+        found.setdefault(namespace_of(name), []).append((local_name(name).split(separator), limit))
+    return found
 
 
 def width(name: str) -> int:

@@ -15,6 +15,7 @@ from holdfast_partition_processor.model.command import HandlerType, Missed, Over
 from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.quantity import DURATION_MS_MAX, format_size
 from holdfast_proto.recurrence import BadRecurrence, misleading, parse_recurrence
 
@@ -123,7 +124,7 @@ def _timing(spec: ScheduleSpec) -> tuple[str, int, str]:
 
 def _own_key(name: str) -> str:
     """Return the workflow key that no other schedule has by default."""
-    return f"{name}@{DUE}"
+    return f"{local_name(name)}@{DUE}"
 
 
 def _check_numbers(where: str, given: ep.Schedule) -> None:
@@ -166,6 +167,11 @@ def _input(given: ep.Schedule) -> bytes:
         return pb.InputCommandMessage(value=pb.Value()).SerializeToString()
     header = pb.Header(key="content-type", value=given.content_type or _JSON)
     return pb.InputCommandMessage(headers=[header], value=pb.Value(content=given.input)).SerializeToString()
+
+
+def schedule_inputs(services: Iterable[Service]) -> dict[str, bytes]:
+    """Return the inputs of the services' schedules, by the names that their app knows."""
+    return {local_name(spec.name): schedule_message(spec).input for service in services for spec in service.schedules}
 
 
 def schedule_message(spec: ScheduleSpec) -> ep.Schedule:

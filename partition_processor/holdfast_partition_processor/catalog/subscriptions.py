@@ -13,6 +13,7 @@ from holdfast_partition_processor.catalog.flow_rules import BadFlow
 from holdfast_partition_processor.catalog.in_use import ServiceUse, is_replaced
 from holdfast_partition_processor.model.command import Handler, Service
 from holdfast_proto.events import SUBSCRIPTIONS, BadEvent, check_name
+from holdfast_proto.namespaces import local_name, namespace_of, qualify
 
 SUBSCRIBERS_MAX = 100
 """Most handlers that subscribe to one event. One command calls them all."""
@@ -29,17 +30,22 @@ def subscribers_of(uses: dict[str, ServiceUse]) -> dict[str, list[tuple[str, str
         for handler in use.in_use.service.handlers:
             for name in events_of(handler) if handler.metadata else ():
                 if not is_replaced(use.in_use.deployment, uses):
-                    found[name].append((service, handler.name))
+                    found[qualify(namespace_of(service), name)].append((service, handler.name))
     return dict(found)
 
 
 def check(offered: Iterable[Service], registered: dict[str, list[tuple[str, str]]]) -> None:
     """Raise BadFlow for a malformed name, or if an event would have too many subscribers."""
     services = {service.name: service for service in offered}
-    names = [name for service in services.values() for handler in service.handlers for name in events_of(handler)]
+    names = [
+        qualify(namespace_of(service.name), name)
+        for service in services.values()
+        for handler in service.handlers
+        for name in events_of(handler)
+    ]
     for name in dict.fromkeys(names):
         try:
-            check_name(name)
+            check_name(local_name(name))
         except BadEvent as error:
             raise BadFlow(str(error)) from None
         count = names.count(name) + sum(service not in services for service, _ in registered.get(name, ()))

@@ -10,11 +10,17 @@ from collections.abc import Iterable
 
 import msgspec
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
+from holdfast_partition_processor.catalog import registration
 from holdfast_partition_processor.catalog.flow_rules import BadFlow, read_declared
 from holdfast_partition_processor.catalog.handler_options import OptionRefused, read_options
 from holdfast_partition_processor.catalog.registration import protocol_versions
-from holdfast_partition_processor.catalog.schedule_options import ScheduleRefused, read_schedule, schedule_message
+from holdfast_partition_processor.catalog.schedule_options import (
+    ScheduleRefused,
+    read_schedule,
+    schedule_inputs,
+)
 from holdfast_partition_processor.endpoints.address import (
     MakeTls,
     MalformedAddress,
@@ -35,6 +41,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.endings import EXPIRES, unguarded
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.namespaces import qualify
 from holdfast_proto.workflow_messages import UPDATE_METADATA
 
 NAME_BYTES_MAX = 128
@@ -105,7 +112,7 @@ async def discover(
     ``tls`` is used for ``grpcs://`` addresses. ``registered`` are the services that the address offered before; see
     `DiscoverRequest`.
     """
-    inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
+    inputs = schedule_inputs(registered)
     try:
         place = parse_address(address)
     except MalformedAddress as error:
@@ -162,6 +169,21 @@ def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) ->
     services = tuple(_service(service) for service in response.services)
     _check_unique("services", (service.name for service in services))
     return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http)
+
+
+def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
+    """Return a validated manifest with the stored names of its services and schedules."""
+
+    def stored(service: Service) -> Service:
+        name = qualify(namespace, service.name)
+        schedules = tuple(
+            replace(spec, name=qualify(namespace, spec.name), target=replace(spec.target, service=name))
+            for spec in service.schedules
+        )
+        return replace(service, name=name, schedules=schedules)
+
+    services = tuple(map(stored, manifest.services))
+    return Manifest(manifest.sdk, manifest.min_protocol_version, manifest.max_protocol_version, services, manifest.http)
 
 
 def _service(manifest: ep.ServiceManifest) -> Service:

@@ -25,6 +25,7 @@ from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
+from holdfast_proto.namespaces import local_name, namespace_of, qualify
 from holdfast_proto.session import Session
 
 POLL_SECONDS = 0.1
@@ -123,18 +124,19 @@ class AppCapacity:
         for session in sessions:
             if session.peer.invitations and session.has_capacity and (service, handler) not in session.announced:
                 session.announced.add((service, handler))
-                session.on_invite = partial(self._on_invite, address, session)
-                waiting = ep.Waiting(service=service, handler=handler)
+                session.on_invite = partial(self._on_invite, address, namespace_of(service), session)
+                waiting = ep.Waiting(service=local_name(service), handler=handler)
                 session.put(0, encode_frame(MessageType.WAITING, waiting.SerializeToString()))
 
-    def _on_invite(self, address: str, session: Session, invite: ep.Invite) -> None:
-        service, wanted = invite.service, 0 if session.peer_is_draining else min(invite.count, STARTED_AT_ONCE)
+    def _on_invite(self, address: str, namespace: str, session: Session, invite: ep.Invite) -> None:
+        service = qualify(namespace, invite.service)
+        wanted = 0 if session.peer_is_draining else min(invite.count, STARTED_AT_ONCE)
         found = (self.find(GateKey(address, service, handler)) for handler in set(invite.handlers))
         gates = sorted((gate for gate in found if gate is not None), key=lambda gate: gate.key)
         count = self._start(gates, wanted, session)
         waiting = [gate.key.handler for gate in gates if gate.lanes] if count else []
         session.announced.difference_update((service, each) for each in invite.handlers if each not in waiting)
-        answer = ep.Invite(service=service, handlers=waiting, count=count)
+        answer = ep.Invite(service=invite.service, handlers=waiting, count=count)
         session.put(0, encode_frame(MessageType.INVITE, answer.SerializeToString()))
 
     def _start(self, gates: list[Gate], wanted: int, session: Session | None) -> int:

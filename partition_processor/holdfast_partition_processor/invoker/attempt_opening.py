@@ -33,6 +33,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.workers import NEWER_FIELD, version_at
 
 STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
@@ -213,7 +214,9 @@ def _handler_fields(
     term: LeaderTerm,
 ) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
-    opening = ep.Open(service=service, handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=step_reports)
+    opening = ep.Open(
+        service=local_name(service), handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=step_reports
+    )
     if term.number:
         opening.log, opening.term = term.log_at(deployment_id), term.number
     if on_max_attempts != "pause":

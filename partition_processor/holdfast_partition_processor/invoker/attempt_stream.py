@@ -23,6 +23,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.trace import TraceContext, untraced
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.session import Session, SessionStream
 
 RUNNING_ANSWERS_MAX = 10_000
@@ -135,7 +136,7 @@ class OverHttp(AttemptStream):
             fields += trace_fields(trace.traceparent, trace.state)
         elif node_traces:
             fields += trace_fields(untraced(row.id))
-        self.wire.prepare(row.target.service, row.target.handler, key, self._protocol, fields)
+        self.wire.prepare(local_name(row.target.service), row.target.handler, key, self._protocol, fields)
 
     def end_after_error(self, code: int, message: str) -> None:
         self.wire.close()  # The app has already ended its side.

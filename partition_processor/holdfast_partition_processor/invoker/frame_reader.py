@@ -22,7 +22,7 @@ from holdfast_partition_processor.catalog.catalog import (
     UnknownService,
 )
 from holdfast_partition_processor.catalog.flow_rules import BadFlow
-from holdfast_partition_processor.catalog.limit_owners import check_step
+from holdfast_partition_processor.catalog.limit_owners import check_exported_call, check_step
 from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
 from holdfast_partition_processor.invoker.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
@@ -64,6 +64,7 @@ from holdfast_proto.framing import (
     unpack_header,
 )
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.namespaces import local_name, namespace_of, qualify, without_prefixes
 from holdfast_proto.session import PROTOCOL_VIOLATION
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -288,8 +289,11 @@ class FrameReader(msgspec.Struct, eq=False):
         self.has_called = self.has_called or is_awaited
         idempotency_key = message.idempotency_key if message.HasField("idempotency_key") else None
         catalog, caller = self.catalog(), self.resolved.deployment
+        namespace = namespace_of(self.invocation.target.service)
         try:
-            call = catalog.call_of(message, idempotency_key, may_be_empty=self.protocol > 0)
+            call = catalog.call_of(message, idempotency_key, may_be_empty=self.protocol > 0, namespace=namespace)
+            if (call.flow or call.start) and call.target.namespace != namespace:
+                check_exported_call(catalog, call, message.headers)
         except CatalogError as error:
             if is_awaited and message.may_be_refused and not self.behind(REFUSED_CALLS_FORMAT):
                 return ParsedFrame(frame.type, frame.body, _refused_call(message, error), message)
@@ -298,7 +302,8 @@ class FrameReader(msgspec.Struct, eq=False):
             raise self._refused(received, frame.type, what, status, message.name) from error
         own = self.invocation.flow
         if is_awaited and (message.held or (own is not None and own.held)):
-            held = tuple(dict.fromkeys((*(() if own is None else own.held), *message.held)))
+            named = (qualify(namespace, name) for name in message.held)
+            held = tuple(dict.fromkeys((*(() if own is None else own.held), *named)))
             call = replace(call, flow=replace(call.flow or Flow(), held=held))
         versions_differ = catalog.ramps or catalog.varying_inputs or catalog.newer_fields
         is_kept = versions_differ and catalog.keeps_call(caller, call.target)
@@ -312,14 +317,17 @@ class FrameReader(msgspec.Struct, eq=False):
         """Check that the workflow exists, and resolve the run that the signal starts, if it does."""
         self._read_command(received, frame, flags)
         message, catalog = frame.message, self.catalog()
-        workflow, key = message.service_name, message.key
+        namespace, key = self.invocation.target.namespace, message.key
         try:
+            workflow = catalog.service_for(namespace, message.service_name)
             call = catalog.call(workflow, catalog.main_handler(workflow), key, None)
             if any(header.key == START_HEADER for header in message.headers):
                 call = replace(call, start=catalog.start_of(workflow, key, message.headers))
+            if call.target.namespace != namespace:
+                check_exported_call(catalog, call, message.headers)
         except CatalogError as error:
             status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
-            what = f"it signals {workflow[:80]}: {error.message}"
+            what = f"it signals {message.service_name[:80]}: {error.message}"
             raise self._refused(received, frame.type, what, status, message.name) from error
         if self.trace is not None:
             call = replace(call, trace=self.trace.for_callees)
@@ -329,10 +337,9 @@ class FrameReader(msgspec.Struct, eq=False):
         """Resolve the event's subscribers, so that the log records them as of this moment."""
         self._read_command(received, frame, flags)
         message, catalog = frame.message, self.catalog()
+        event = qualify(self.invocation.target.namespace, message.event)
         try:
-            subscribers = tuple(
-                catalog.subscribers_of(message.event, message.key, message.value.content, message.headers)
-            )
+            subscribers = tuple(catalog.subscribers_of(event, message.key, message.value.content, message.headers))
         except CatalogError as error:
             what = f"it publishes {message.event}: {error.message}"
             raise self._refused(received, frame.type, what, BAD_CALL) from error
@@ -376,7 +383,7 @@ class FrameReader(msgspec.Struct, eq=False):
         latest = catalog.services.get(self.invocation.target.service)
         is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
         try:
-            flow = catalog.flows.of_step(declaration, is_latest=is_latest)
+            flow = catalog.flows.of_step(declaration, is_latest=is_latest, namespace=self.invocation.target.namespace)
             check_step(catalog, self.resolved.deployment, flow.uses[0].name)
         except BadFlow as error:
             raise InvalidFrame(f"{frame_name}: {error}") from error
@@ -386,7 +393,7 @@ class FrameReader(msgspec.Struct, eq=False):
         """Refuse a weight under a limit that the handler holds. Its step could queue behind calls that wait for it."""
         flow = self.invocation.flow
         if flow is not None and (limit in flow.held or any(use.name == limit for use in flow.uses)):
-            problem = f"a step has a weight under the limit {limit}, which its handler is under too"
+            problem = f"a step has a weight under the limit {local_name(limit)}, which its handler is under too"
             refused = FrameRefused(BAD_CALL, f"{problem}; put that limit only on the step")
             refused.failed = replace(refused.failed, then=Pause())
             raise refused
@@ -497,7 +504,7 @@ class FrameReader(msgspec.Struct, eq=False):
 def _refused_call(message: pb.CallCommandMessage, error: CatalogError) -> ResolvedCall:
     target = Target(message.service_name, message.handler_name, None, HandlerType.SERVICE)
     code = UNKNOWN_TARGET if isinstance(error, UnknownService | UnknownHandler) else BAD_CALL
-    return ResolvedCall(target, refusal=Failure(code, error.message))
+    return ResolvedCall(target, refusal=Failure(code, without_prefixes(error.message)))
 
 
 def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:

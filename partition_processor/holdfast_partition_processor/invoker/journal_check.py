@@ -24,6 +24,7 @@ from holdfast_proto.framing import (
     split_frames,
 )
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.session import FrameTooLarge, Session, SessionStream
 
 ANSWER_SECONDS = 5.0
@@ -43,7 +44,7 @@ def request_frames(
     text_id, target = encode_invocation_id(row.id), row.target
     key = split(target.key)[1] if target.key else ""
     opening = ep.Open(
-        service=target.service,
+        service=local_name(target.service),
         handler=target.handler,
         key=key,
         protocol_version=PROTOCOL_VERSION,

@@ -38,6 +38,7 @@ from holdfast_partition_processor.model.schedule import (
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id
+from holdfast_proto.namespaces import local_name
 
 DEFERRED_MAX = 2 * WAITING_MAX
 """Maximum number of queued runs when a regular run joins them. It leaves space behind the largest backfill."""
@@ -264,11 +265,11 @@ def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
     """Send the `Invoke` for the run that is due at ``due_ms``, and return the schedule's new row."""
     spec, call, text = row.spec, row.call or c.ResolvedCall(row.spec.target), format_due_time(due_ms)
     target = replace(call.target, key=spec.target.key and spec.target.key.replace(DUE, text))
-    idempotency_key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"{spec.name} {text}"
+    idempotency_key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"{local_name(spec.name)} {text}"
     invocation_id = invocation_id_of(target, idempotency_key, bytes(INVOCATION_ID_BYTES))
     number = row.started % _NUMBER_MAX + 1
     headers = pb.InputCommandMessage(
-        headers=[pb.Header(key=SCHEDULE_HEADER, value=spec.name), pb.Header(key=DUE_HEADER, value=text)]
+        headers=[pb.Header(key=SCHEDULE_HEADER, value=local_name(spec.name)), pb.Header(key=DUE_HEADER, value=text)]
     )
     context.send(
         c.Invoke(

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import msgspec
 
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.workers import covers
 
 TOPIC_ID_BYTES, RECEIVER_BYTES = 16, 8
@@ -33,7 +34,8 @@ class Audience(msgspec.Struct, frozen=True, array_like=True, gc=False):
     services: tuple[str, ...] | None = None  # As in a token; None for all.
 
     def includes(self, service: str, is_private: bool) -> bool:
-        return (self.includes_private or not is_private) and (self.services is None or covers(self.services, service))
+        is_covered = self.services is None or covers(self.services, local_name(service))
+        return is_covered and (self.includes_private or not is_private)
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):

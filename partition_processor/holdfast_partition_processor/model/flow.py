@@ -105,6 +105,8 @@ class LimitRules(msgspec.Struct, frozen=True, array_like=True):
     """For every ``service/handler``, the names and templates of the limits that its code puts it under."""
     gatherings: tuple[tuple[str, bool, str], ...] = ()
     """For each ``service/handler`` that gathers its calls: whether into batches, and its option ``per``."""
+    exports: tuple[tuple[str, str], ...] = ()
+    """Each ``service/handler`` that another namespace may use, with that namespace."""
 
 
 class StepDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):

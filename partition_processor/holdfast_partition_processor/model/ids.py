@@ -25,6 +25,7 @@ from holdfast_proto.keys import hash_of
 from holdfast_proto.keys import idempotent_id as idempotent_id
 from holdfast_proto.keys import partition_key_of as partition_key_of
 from holdfast_proto.keys import workflow_id as workflow_id
+from holdfast_proto.namespaces import display_name, namespace_of, qualify
 
 PARTITION_KEY_BYTES = 8
 UUID_BYTES = 16
@@ -58,6 +59,14 @@ def invocation_id_of(target: Target, idempotency_key: str | None, fresh: bytes) 
     if idempotency_key is not None:
         return idempotent_id(target.service, target.key, target.handler, idempotency_key)
     return partition_key_of(target.service, target.key).to_bytes(8, "big") + fresh[8:]
+
+
+def idempotency_key_from(namespace: str, service: str, key: str) -> str:
+    """Return the key under which ``service`` knows a call from ``namespace``.
+
+    Two namespaces that run the same code choose the same keys, and must not get each other's results from an export.
+    """
+    return key if namespace_of(service) == namespace else qualify(display_name(namespace), key)
 
 
 @lru_cache(maxsize=4_096)

@@ -27,6 +27,7 @@ from holdfast_proto.endings import DEADLINE, ON_FAILURE
 from holdfast_proto.events import SUBSCRIPTIONS
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.gathering import GATHER
+from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.workers import version_at
 
 STABLE_REFERENCES_FORMAT = 4
@@ -126,6 +127,14 @@ _KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 def required_format(command: c.Command) -> int:
     """Return the earliest format whose readers understand all of ``command``."""
     match command:
+        case c.NotifySignal(namespace=namespace) | c.Cancel(namespace=namespace) if namespace:
+            return NAMESPACES_FORMAT
+        case c.Attach(namespace=namespace) | c.RegisterDeployment(c.Deployment(namespace=namespace)) if namespace:
+            return NAMESPACES_FORMAT
+        case c.UpdateLimitRules(rules=rules) if rules.exports:
+            return NAMESPACES_FORMAT
+        case c.SetLimitRule(pattern=pattern) if namespace_of(pattern):
+            return NAMESPACES_FORMAT
         case c.Invoke(sent_ms=sent_ms) if sent_ms:
             return EVENTS_FORMAT
         case c.Invoke(target=c.Target(type=c.HandlerType.WORKFLOW_UPDATE)):

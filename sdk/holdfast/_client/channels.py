@@ -10,30 +10,32 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from holdfast._client.credentials import SYSTEM, Credentials
+from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace
 from holdfast._client.forked_channel import HTTPS_PORT, forked_channel
 from holdfast._client.forks import can_use_grpcio
 from holdfast_proto import text
+from holdfast_proto.namespaces import method_path
 
 
 class AuthorizedChannel:
-    """A channel that adds the token to every call. gRPC's call credentials need TLS, which a proxy may be handling."""
+    """Adds the token and the namespace to every call. gRPC's call credentials need TLS, which a proxy may handle."""
 
     def __init__(self, channel: grpc.aio.Channel, credentials: Credentials) -> None:
         self._channel = channel
         self._credentials = credentials
+        self._namespace = named_namespace(credentials)
 
-    def unary_unary(self, *names: Any, **options: Any) -> Any:
-        return partial(self._call, self._channel.unary_unary(*names, **options))
+    def unary_unary(self, path: str, **options: Any) -> Any:
+        return partial(self._call, self._channel.unary_unary(method_path(path, self._namespace), **options))
 
-    def unary_stream(self, *names: Any, **options: Any) -> Any:
-        return partial(self._call, self._channel.unary_stream(*names, **options))
+    def unary_stream(self, path: str, **options: Any) -> Any:
+        return partial(self._call, self._channel.unary_stream(method_path(path, self._namespace), **options))
 
-    def stream_stream(self, *names: Any, **options: Any) -> Any:
-        return partial(self._call, self._channel.stream_stream(*names, **options))
+    def stream_stream(self, path: str, **options: Any) -> Any:
+        return partial(self._call, self._channel.stream_stream(method_path(path, self._namespace), **options))
 
     def _call(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        return method(*args, metadata=(("authorization", f"Bearer {self._credentials.current_token()}"),), **options)
+        return method(*args, metadata=metadata_of(self._credentials), **options)
 
 
 def open_channel(address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> grpc.aio.Channel:
@@ -70,6 +72,6 @@ def prepared_channel(
 
 def authorized(channel: grpc.aio.Channel, credentials: Credentials) -> grpc.aio.Channel:
     """Return a channel for stubs that sends the token, if any. `AuthorizedChannel` has all methods that stubs use."""
-    if credentials.token is None:
+    if not metadata_of(credentials):
         return channel
     return cast("grpc.aio.Channel", AuthorizedChannel(channel, credentials))

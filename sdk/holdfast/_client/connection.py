@@ -19,6 +19,7 @@ from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.events import CODED_AT_RANDOM
+from holdfast_proto.namespaces import DEFAULT
 from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
 
 
@@ -71,6 +72,10 @@ class Connection(Protocol):
         """Run an rpc of the Admin service, and return its response. ``safe_to_repeat`` allows a retry even if the node
         may have received the request.
         """
+
+    def namespace(self) -> str:
+        """Return the namespace of the requests. One that the token has chosen is known after an admin rpc's refusal."""
+        return DEFAULT
 
     def now_ms(self) -> int:
         """Return the current time, which is virtual in a test."""
@@ -180,6 +185,9 @@ class CodedConnection(Connection):
 
     async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
         return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
+
+    def namespace(self) -> str:
+        return self._connection.namespace()
 
     def now_ms(self) -> int:
         return self._connection.now_ms()

@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass, field
 
 from holdfast_proto import text
+from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE, display_name, parse_namespace
 
 SYSTEM = "system"
 
@@ -48,6 +50,7 @@ class Credentials:
     token: str | None = field(default=None, repr=False)
     """An access token created by `holdfast token`."""
     _file: _TokenFile | None = field(default=None, init=False, repr=False, compare=False)
+    _namespace: str | None = field(default=None, init=False, repr=False)
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str] | None = None) -> Credentials:
@@ -55,13 +58,45 @@ class Credentials:
         given = os.environ if environment is None else environment
         ca = given.get("HOLDFAST_CA") or None
         token, path = given.get("HOLDFAST_TOKEN"), given.get("HOLDFAST_TOKEN_FILE")
+        namespace = namespace_in(given)
         if token or not path:
-            return cls(ca, text.secret(token) if token else None)
+            return in_namespace(cls(ca, text.secret(token) if token else None), namespace)
         file = _TokenFile(text.file_path(path))
         credentials = cls(ca, file.token())
         object.__setattr__(credentials, "_file", file)
-        return credentials
+        return in_namespace(credentials, namespace)
 
     def current_token(self) -> str | None:
         """Return the token for a new request. It differs from ``token`` once the token's file has been replaced."""
         return self.token if self._file is None else self._file.token()
+
+
+def namespace_in(environment: Mapping[str, str]) -> str | None:
+    return text.strip_input(environment.get(NAMESPACE_VARIABLE, "")) or None
+
+
+def in_namespace(credentials: Credentials, name: str | None) -> Credentials:
+    """Return credentials whose requests name this namespace, unless it is None. Raises BadNamespace."""
+    if name is None:
+        return credentials
+    named = copy(credentials)
+    object.__setattr__(named, "_namespace", parse_namespace(name))
+    return named
+
+
+def named_namespace(credentials: Credentials) -> str | None:
+    """Return the namespace that requests name, or None if the token decides."""
+    return credentials._namespace  # pyright: ignore[reportPrivateUsage]
+
+
+def with_defaults(credentials: Credentials | None, namespace: str | None = None) -> Credentials:
+    """Take from the environment what a user has not given. Raises OSError, Unreadable and BadNamespace."""
+    credentials = in_namespace(credentials or Credentials.from_environment(), namespace)
+    return in_namespace(credentials, namespace_in(os.environ)) if named_namespace(credentials) is None else credentials
+
+
+def metadata_of(credentials: Credentials) -> tuple[tuple[str, str], ...]:
+    """Return the gRPC metadata for a new request."""
+    token, namespace = credentials.current_token(), named_namespace(credentials)
+    authorization = () if token is None else (("authorization", f"Bearer {token}"),)
+    return authorization if namespace is None else (*authorization, (NAMESPACE_HEADER, display_name(namespace)))

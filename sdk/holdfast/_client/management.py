@@ -32,6 +32,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import keys, protocol_pb2
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import Created, InvocationFilter, quoted
+from holdfast_proto.namespaces import qualify
 
 REQUEST_SECONDS_MAX = 60.0
 """The deadline of a request, unless the client's timeout is shorter. A node waits 30 s for a partition's leader."""
@@ -44,6 +45,7 @@ NO_JOURNAL = 2**32 - 1
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_MS_MAX = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 _TOKEN = re.compile(r"([0-9]{1,15})-([0-9]{1,15})-(inv_[0-9a-zA-Z]{34})")
+_RequestById = pb.GetInvocationRequest | pb.InvocationRequest | pb.ResumeInvocationRequest | pb.ResetInvocationRequest
 
 
 class Management:
@@ -54,18 +56,18 @@ class Management:
         self._timeout = timeout
 
     async def status(self, target: ResultTarget) -> InvocationInfo:
-        request = pb.GetInvocationRequest(id=_id_of(target), journal_from=NO_JOURNAL)
+        request = pb.GetInvocationRequest(journal_from=NO_JOURNAL)
         detail: pb.InvocationDetail = await self._ask_about(target, "GetInvocation", request, safe_to_repeat=True)
         return _info_of(detail.invocation)
 
     async def kill(self, target: ResultTarget) -> None:
-        await self._ask_about(target, "KillInvocation", pb.InvocationRequest(id=_id_of(target)), safe_to_repeat=False)
+        await self._ask_about(target, "KillInvocation", pb.InvocationRequest(), safe_to_repeat=False)
 
     async def pause(self, target: ResultTarget) -> None:
-        await self._ask_about(target, "PauseInvocation", pb.InvocationRequest(id=_id_of(target)), safe_to_repeat=True)
+        await self._ask_about(target, "PauseInvocation", pb.InvocationRequest(), safe_to_repeat=True)
 
     async def resume(self, target: ResultTarget, on: str) -> None:
-        request = pb.ResumeInvocationRequest(id=_id_of(target), deployment=_deployment(on))
+        request = pb.ResumeInvocationRequest(deployment=_deployment(on))
         await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)
 
     async def reset(
@@ -73,7 +75,6 @@ class Management:
     ) -> ResetResult:
         """``key`` is the idempotency key of the reset. The default is a new one, so that a retry is safe."""
         request = pb.ResetInvocationRequest(
-            id=_id_of(target),
             from_step="" if from_step is None else _step(from_step),
             deployment=_deployment(on),
             idempotency_key=uuid4().hex if key is None else _text("idempotency_key", key, "a text"),
@@ -110,13 +111,20 @@ class Management:
         except TimeoutError:
             raise CallTimeout(f"no answer to {method} within {seconds:g} s; the node may still carry it out") from None
 
-    async def _ask_about(self, target: ResultTarget, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+    async def _ask_about(
+        self, target: ResultTarget, method: str, request: _RequestById, *, safe_to_repeat: bool
+    ) -> Any:
+        """Set the request's id, and run it. Try again if the refusal reveals a namespace, on which the id depends."""
+        namespace = self._connection.namespace()
+        request.id = _id_of(target, namespace)
         try:
             return await self.ask(method, request, safe_to_repeat=safe_to_repeat)
         except IngressError as error:
             if error.code != NOT_FOUND or isinstance(target, str):
                 raise
-            raise IngressError(f"{describe(target)}: {error.message}", NOT_FOUND) from error
+            if namespace or not self._connection.namespace():
+                raise IngressError(f"{describe(target)}: {error.message}", NOT_FOUND) from error
+        return await self._ask_about(target, method, request, safe_to_repeat=safe_to_repeat)
 
 
 class _Place(NamedTuple):
@@ -221,15 +229,17 @@ def _parse_token(token: object) -> tuple[int, _Place]:
     return int(found[1]), _Place(int(found[2]), found[3])
 
 
-def _id_of(target: ResultTarget) -> str:
+def _id_of(target: ResultTarget, namespace: str) -> str:
     match target:
         case str():
             return target
         case protocol_pb2.WorkflowTarget():
-            return encode_invocation_id(keys.workflow_id(target.workflow_name, target.workflow_key))
+            return encode_invocation_id(keys.workflow_id(qualify(namespace, target.workflow_name), target.workflow_key))
         case _:
             key = target.service_key if target.HasField("service_key") else None
-            raw = keys.idempotent_id(target.service_name, key, target.handler_name, target.idempotency_key)
+            raw = keys.idempotent_id(
+                qualify(namespace, target.service_name), key, target.handler_name, target.idempotency_key
+            )
             return encode_invocation_id(raw)
 
 

@@ -34,7 +34,9 @@ def parse_nodes(given: str) -> list[str]:
     return names
 
 
-async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Credentials | None = None) -> None:
+async def register(
+    nodes: list[str], bind: str, *, tls: bool, credentials: Credentials | None = None, namespace: str | None = None
+) -> None:
     """Register the app, trying ``nodes`` in rotation until one accepts it or refuses it permanently.
 
     A refusal is only logged, because the app can still serve its earlier registration.
@@ -43,13 +45,13 @@ async def register(nodes: list[str], bind: str, *, tls: bool, credentials: Crede
     import grpc
 
     from holdfast._client.channels import authorized, open_channel
-    from holdfast._client.credentials import Credentials
+    from holdfast._client.credentials import with_defaults
     from holdfast_proto import admin_pb2 as pb
     from holdfast_proto.admin_pb2_grpc import AdminStub
 
     names = cycle(nodes)
     pause = PAUSE_SECONDS_MIN
-    credentials = credentials or Credentials.from_environment()
+    credentials = with_defaults(credentials, namespace)
     while True:
         node = next(names)
         address = advertised_address(bind, node, tls)

@@ -13,12 +13,14 @@ import re
 import ssl
 from typing import NamedTuple
 
-from holdfast._client.credentials import SYSTEM, Credentials
+from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace, with_defaults
 from holdfast.errors import DefinitionError
 from holdfast_proto import http2, text
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.namespaces import method_path
 
+SERVICE = "/holdfast.worker.v1.Workers/"
 CONNECT_SECONDS_MAX = 5.0
 KEEPALIVE_SECONDS = 20.0
 KEEPALIVE_TIMEOUT_SECONDS = 10.0
@@ -47,12 +49,12 @@ def parse_addresses(given: str) -> list[Address]:
 
 
 class Dialer:
-    def __init__(self, seeds: list[Address], credentials: Credentials | None) -> None:
+    def __init__(self, seeds: list[Address], credentials: Credentials | None, namespace: str | None = None) -> None:
         """Without ``credentials``, those of the environment are used. Raises DefinitionError for unreadable ones."""
         self.seeds = [seed.target for seed in seeds]
         """The addresses that the worker was given."""
         try:
-            self._credentials = credentials or Credentials.from_environment()
+            self._credentials = with_defaults(credentials, namespace)
         except (OSError, text.Unreadable) as error:
             raise DefinitionError(f"can't read the token (HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE): {error}") from None
         # If one address asks for TLS, all use it, so that the token never travels in plaintext by accident.
@@ -85,8 +87,11 @@ class Dialer:
 
     def metadata(self) -> list[tuple[bytes, bytes]]:
         """Return the metadata that authenticates a call."""
-        token = self._credentials.current_token()
-        return [] if token is None else [(b"authorization", f"Bearer {token}".encode())]
+        return [(name.encode(), value.encode()) for name, value in metadata_of(self._credentials)]
+
+    def path_of(self, method: str) -> str:
+        """Return the path of a method of the Workers service."""
+        return method_path(SERVICE + method, named_namespace(self._credentials))
 
     def explain(self, target: str, error: OSError | CallFailed) -> str:
         """Describe a failure to reach or use ``target``, with the next step."""

@@ -29,7 +29,6 @@ from holdfast_proto.workers import FULL_SHARE, comparable_input
 
 logger = SdkLogger()
 
-SERVICE = "/holdfast.worker.v1.Workers/"
 POLL_SECONDS = 5.0
 POLL_SECONDS_MIN = 0.5
 """The shortest interval between two polls, when sessions that end ask for them."""
@@ -188,7 +187,7 @@ class Membership:
         async with asyncio.timeout(REGISTER_SECONDS_MAX if method == "Register" else LIST_SECONDS_MAX):
             answer = await unary_call(
                 connection,
-                SERVICE + method,
+                self._dialer.path_of(method),
                 target,
                 request.SerializeToString(),
                 self._dialer.has_tls,

@@ -49,7 +49,14 @@ from holdfast_partition_processor.catalog.registration import (
 )
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_choice, plan_version
 from holdfast_partition_processor.endpoints.address import MalformedAddress, check_length, normal_address
-from holdfast_partition_processor.endpoints.discovery import RESERVED, UNFIT, UNREACHABLE, DiscoveryError, discover
+from holdfast_partition_processor.endpoints.discovery import (
+    RESERVED,
+    UNFIT,
+    UNREACHABLE,
+    DiscoveryError,
+    discover,
+    in_namespace,
+)
 from holdfast_partition_processor.endpoints.http.discovery import discover_http
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
 from holdfast_partition_processor.endpoints.http.uri import is_http, normal_http_address
@@ -74,6 +81,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import VERSION_USE_FORMAT, UpgradeIncomplete
 from holdfast_proto.endpoint_pb2 import Options
 from holdfast_proto.identifiers import new_deployment_id
+from holdfast_proto.namespaces import DEFAULT, local_name
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.workers import FULL_SHARE, address_of_version, check_version, version_at
 
@@ -123,6 +131,7 @@ class DeploymentAdmin:
         dry_run: bool = False,
         metadata: Mapping[str, str] | None = None,
         http: HttpEndpoint | None = None,
+        namespace: str = DEFAULT,
     ) -> Registration:
         """Register the endpoint at an address. ``http`` has the options for an endpoint that is reached over HTTP.
 
@@ -130,7 +139,7 @@ class DeploymentAdmin:
         """
         target = _normal_address(address)
         given = _checked_metadata(metadata or {})
-        known = self._host.catalog.by_address(target)
+        known = self._deployment_at(target, namespace)
         try:
             registered = () if known is None or force else known.services
             manifest = await self._manifest(target, http or (known.http if known is not None else None), registered)
@@ -141,8 +150,9 @@ class DeploymentAdmin:
                 raise
             note = f"it is registered, but its services can't be discovered at present: {error}"
             return Registration(RegistrationOutcome.UNCHANGED, known, (note,))
+        manifest = in_namespace(namespace, manifest)
         async with self._lock:
-            known = self._host.catalog.by_address(target)
+            known = self._deployment_at(target, namespace)
             new_metadata = given or (known.metadata if known is not None else ())
             planned = self._note_option_warnings(self._plan(manifest, target, force, breaking, new_metadata))
             if planned.outcome is RegistrationOutcome.UNCHANGED:
@@ -157,6 +167,13 @@ class DeploymentAdmin:
         assert reply.outcome is Outcome.DONE, reply
         applied = self._host.catalog.deployments.get(planned.deployment.id, planned.deployment)
         return Registration(planned.outcome, applied, planned.notes)
+
+    def _deployment_at(self, address: str, namespace: str) -> Deployment | None:
+        """Raises Refused if the address is that of another namespace, whose credentials and databases its app has."""
+        known = self._host.catalog.by_address(address)
+        if known is not None and known.namespace != namespace:
+            raise Refused(f"{address} is registered in another namespace; run the app at one address for each")
+        return known
 
     async def register_version(self, offer: WorkerOffer) -> Registration:
         """Register a version of workers, unless it is known.
@@ -287,6 +304,8 @@ class DeploymentAdmin:
         manifest = await self._manifest(target, change_http(self.deployment(deployment_id).http))
         async with self._lock:
             deployment = self.deployment(deployment_id)
+            self._deployment_at(target, deployment.namespace)
+            manifest = in_namespace(deployment.namespace, manifest)
             try:
                 planned = plan_move(self._host.catalog, deployment, manifest, target, force)
             except IncompatibleDeployment as error:
@@ -492,7 +511,7 @@ def _mark_of(version: Deployment) -> bytes:
 
 def _address_of(version: str) -> str:
     try:
-        check_version(version)
+        check_version(local_name(version))
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
     return address_of_version(version)

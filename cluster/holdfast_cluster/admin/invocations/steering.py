@@ -144,7 +144,7 @@ def _resolved(
     for call in calls:
         key = call.idempotency_key if call.HasField("idempotency_key") else None
         try:
-            yield call.result_completion_id, catalog.call_of(call, key, may_be_empty=row.protocol > 0)
+            yield call.result_completion_id, catalog.call_of(call, key, row.protocol > 0, row.target.namespace)
         except CatalogError as error:
             raise Refused(f"the call of {call.service_name} can't be repeated: {error.message}") from error
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.schedule_options import schedule_message
+from holdfast_partition_processor.catalog.schedule_options import schedule_inputs
 from holdfast_partition_processor.endpoints.address import MalformedAddress
 from holdfast_partition_processor.endpoints.discovery import (
     HALF_DUPLEX,
@@ -66,7 +66,7 @@ async def discover_http(
     if shared.identity is not None:
         fields += shared.identity.fields("/discover")
     path = f"{prefix}/discover".encode()
-    inputs = {spec.name: schedule_message(spec).input for service in registered for spec in service.schedules}
+    inputs = schedule_inputs(registered)
     try:
         response = await fetch(
             connections, b"GET", path, fields, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX

@@ -44,6 +44,7 @@ from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import value_prefix
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.namespaces import local_name
 
 TIMERS = frozenset({TimerKind.EVENT_TIMEOUT, TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD})
 _NO_RECEIVER = bytes(RECEIVER_BYTES)
@@ -106,7 +107,7 @@ def _call_subscriber(
     target = subscriber.target
     key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"event-{command.event_id.hex()}"
     named = [
-        pb.Header(key=events.EVENT_HEADER, value=command.name),
+        pb.Header(key=events.EVENT_HEADER, value=local_name(command.name)),
         pb.Header(key=events.EVENT_KEY_HEADER, value=command.key),
         pb.Header(key=events.POSITION_HEADER, value=str(position)),
     ]
@@ -122,6 +123,7 @@ def _call_subscriber(
         completion_retention_ms=subscriber.completion_retention_ms,
         journal_retention_ms=subscriber.journal_retention_ms,
         flow=subscriber.flow,
+        caller=command.caller,
     )
     context.send(c.RefuseCall(invoke.id, invoke, c.Failure(400, subscriber.refusal)) if subscriber.refusal else invoke)
     return subscriber.name, encode_invocation_id(invoke.id)

@@ -26,6 +26,7 @@ from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.namespaces import qualify
 
 
 def publish(
@@ -34,7 +35,7 @@ def publish(
     """Append a PublishEvent command to the journal, and send the event to its topic."""
     resolved = _resolved(frame)
     update.append_command(context, frame.type, frame.body)
-    topic, number = topic_id(message.event, message.key), message.result_completion_id
+    topic, number = _topic(update.row, message.event, message.key), message.result_completion_id
     if message.HasField("idempotency_key"):
         identity = event_id(topic, None, message.idempotency_key)
     else:
@@ -45,7 +46,7 @@ def publish(
     context.send(
         c.PublishEvent(
             id=topic,
-            name=message.event,
+            name=qualify(update.row.target.namespace, message.event),
             key=message.key,
             event_id=identity,
             value=message.value.content,
@@ -55,6 +56,7 @@ def publish(
             retention_ms=message.retention_ms or events.RETENTION_MS,
             may_repeat=message.HasField("idempotency_key"),
             sink=c.ResponseSink(update.id, number, M.PUBLISH_EVENT_COMPLETION, update.row.incarnation),
+            caller=update.row.target.service,
         )
     )
 
@@ -77,7 +79,7 @@ def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
 
 def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, began_ms: int) -> c.AwaitEvent:
     """Return the message for a wait whose timeout counts from ``began_ms``."""
-    topic = topic_id(message.event, message.key)
+    topic = _topic(row, message.event, message.key)
     first = context.storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
     assert first is not None, "an invocation that has not completed has its input"
     since_ms, since_index = _since(context, row, message, topic)
@@ -151,7 +153,7 @@ def _position_of_trigger(first: t.Frame, message: pb.AwaitEventCommandMessage) -
 
 def withdraw(context: ApplyContext, update: InvocationUpdate, message: pb.WithdrawEventWaitCommandMessage) -> None:
     """Carry out the command by which a handler gives up a wait without having read its result."""
-    row, topic = update.row, topic_id(message.event, message.key)
+    row, topic = update.row, _topic(update.row, message.event, message.key)
     context.send(c.WithdrawWait(topic, _receiver(row, cancels=False), _sink(row, message.wait)))
 
 
@@ -159,7 +161,7 @@ def withdraw_all(context: ApplyContext, update: InvocationUpdate) -> None:
     """Withdraw the open waits of an invocation whose journal ends. Call it only if the row has ``awaits_events``."""
     for message, _ in _open_waits(context, update):
         receiver, sink = _receiver(update.row, message.cancels), _sink(update.row, message.result_completion_id)
-        context.send(c.WithdrawWait(topic_id(message.event, message.key), receiver, sink))
+        context.send(c.WithdrawWait(_topic(update.row, message.event, message.key), receiver, sink))
 
 
 def register_copied(context: ApplyContext, old: Invocation, new: InvocationUpdate) -> None:
@@ -186,7 +188,7 @@ def give_back(
 ) -> None:
     """Let the next wait get the event that a wait had received which a reset drops."""
     receiver, sink = _receiver(row, cancels=False), _sink(row, message.result_completion_id)
-    context.send(c.WithdrawWait(topic_id(message.event, message.key), receiver, sink, value, received_ms))
+    context.send(c.WithdrawWait(_topic(row, message.event, message.key), receiver, sink, value, received_ms))
 
 
 def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.PublishEventCommandMessage) -> None:
@@ -206,6 +208,10 @@ def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[tup
         elif code == M.WITHDRAW_EVENT_WAIT:
             waits.pop(pb.WithdrawEventWaitCommandMessage.FromString(frame.raw[HEADER_BYTES:]).wait, None)
     return (each for number, each in waits.items() if each[0].cancels or not update.is_completed(context, number))
+
+
+def _topic(row: Invocation, event: str, key: str) -> bytes:
+    return topic_id(qualify(row.target.namespace, event), key)
 
 
 def _receiver(row: Invocation, cancels: bool) -> bytes:

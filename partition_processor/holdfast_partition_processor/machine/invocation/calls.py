@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.invocation import (
+    access,
     failure_handler,
     late_results,
     left_calls,
@@ -33,6 +34,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.namespaces import local_name
 
 NOT_FOUND = c.Failure(404, "invocation not found")
 SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
@@ -178,7 +180,9 @@ def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, 
     if (first.by, first.by_id) == (command.by, command.by_id):
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
     elif command.sink is not None:
-        user = f"schedule {first.by_id.decode(errors='replace')!r}" if first.by is command.by else "a caller"
+        user = (
+            f"schedule {local_name(first.by_id.decode(errors='replace'))!r}" if first.by is command.by else "a caller"
+        )
         message = f"{user} already used the workflow key {first.target.key!r}; give this schedule a key of its own"
         context.respond(command.sink, None, c.Failure(SECOND_RUN.code, message))
 
@@ -196,7 +200,7 @@ def _attach_to_existing(
 
 def apply_attach(context: ApplyContext, command: c.Attach) -> None:
     """Send an invocation's result to the command's sink, now or on completion; see `Attach`."""
-    update = load(context, command.id)
+    update = access.load_for(context, command)
     if update is None:
         context.respond(command.sink, None, NOT_FOUND if command.wait or command.must_exist else None)
     elif command.wait or update.row.status is Status.COMPLETED:

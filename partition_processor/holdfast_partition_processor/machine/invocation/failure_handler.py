@@ -60,6 +60,7 @@ def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failur
             input=entry.SerializeToString(),
             by=InvokedBy.SERVICE,
             by_id=row.id,
+            caller=row.target.service,
             journal_retention_ms=handler.journal_retention_ms,
             flow=_flow(context, row, handler, target, entry),
         )
@@ -88,7 +89,7 @@ def _report(row: Invocation, failure: Failure) -> str:
         message=failure.message[:TEXT_CHARACTERS_MAX],
         metadata={name[:TEXT_CHARACTERS_MAX]: text[:TEXT_CHARACTERS_MAX] for name, text in entries},
         invocation_id=encode_invocation_id(row.id),
-        handler=f"{row.target.service}/{row.target.handler}",
+        handler=row.target.local_path,
         key=None if row.target.key is None else split(row.target.key)[1],
     )
     return msgspec.json.encode(report).decode()

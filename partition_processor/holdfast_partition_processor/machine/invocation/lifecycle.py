@@ -58,11 +58,12 @@ from holdfast_partition_processor.model.event import Origin
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import RESET_FORMAT, STABLE_REFERENCES_FORMAT
+from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, RESET_FORMAT, STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
+from holdfast_proto.namespaces import local_name
 
 CANCELLED = Failure(409, "cancelled")
 KILLED = Failure(409, "killed")
@@ -133,6 +134,8 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         call_seed=run,
         origin=Origin(min(command.sent_ms, context.now_ms)) if command.sent_ms else None,
     )
+    if command.caller and context.format >= NAMESPACES_FORMAT:
+        row = replace(row, caller=command.caller)
     if run > FIRST_RUN:
         row = references.as_later_run(row, run).with_extras(rerun_index=rerun_index)
     if command.attributes:
@@ -409,7 +412,7 @@ def finish(
         hold_release.end_all(context, update)
         row = update.row
     if row.signals and not row.has_started:
-        update.row = row = replace(row, unread_signals=row.signals)
+        update.row = row = row.with_extras(unread_signals=row.signals)
     if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.
         failure = row.stop.cause
     is_fault = failure is not None
@@ -475,7 +478,9 @@ def _fail_updates(context: ApplyContext, run: InvocationUpdate, cause: Failure |
     """Fail the updates that a workflow's run has not answered when it ends; see `workflow_updates`."""
     target = run.row.target
     how = "" if cause is None else f" ({cause.message[:EVENT_CHARACTERS_MAX]})"
-    failure = Failure(409, f"the run of {target.service}/{target.key} has ended without answering this update{how}")
+    failure = Failure(
+        409, f"the run of {local_name(target.service)}/{target.key} has ended without answering this update{how}"
+    )
     for update_id in run.row.updates:
         if (update := waiting_update(context, update_id)) is not None:
             finish(context, update, None, failure)

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import late_results, left_calls, lifecycle, workflow_updates
+from holdfast_partition_processor.machine.invocation import (
+    access,
+    late_results,
+    left_calls,
+    lifecycle,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import (
     failure_message,
@@ -44,7 +50,7 @@ def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
         return
     match notification.WhichOneof("id"):
         case "signal_id" if notification.signal_id == SIGNAL_CANCEL:
-            apply_cancel(context, c.Cancel(command.id, command.request))
+            apply_cancel(context, c.Cancel(command.id, command.request, command.namespace))
         case "signal_id":
             index = notification.signal_id
             _notify(context, command, signal_key(index), only_once=index >= SIGNAL_FIRST_AWAKEABLE)
@@ -58,7 +64,7 @@ def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_onc
     """Deliver a signal that is addressed by index. With ``only_once``, a second one with this ``key`` is dropped."""
     update = _recipient(context, command)
     if update is None:
-        if only_once and (ended := load(context, command.id)) is not None and ended.row.has_started:
+        if only_once and (ended := access.load_for(context, command)) is not None and ended.row.has_started:
             late_results.keep(context, ended, key, command.notification)
         return
     if not update.row.has_started:
@@ -74,13 +80,14 @@ def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_onc
 def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -> None:
     """Deliver a named signal. A duplicate gets the same reply as the original, even after the invocation ended."""
     sub, sent = t.sortable_id(command.id), sent_key(command.sent_id)
-    if command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None:
+    is_duplicate = command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None
+    if is_duplicate and access.load_for(context, command) is not None:
         context.reply(command.request, Outcome.APPENDED)
         return
     if command.start is not None:
         workflow_updates.start_if_absent(context, command.start)
     if command.sink is not None:
-        context.respond(command.sink, None, _undeliverable(load(context, command.id)))
+        context.respond(command.sink, None, _undeliverable(access.load_for(context, command)))
     update = _recipient(context, command)
     if update is None:
         return
@@ -159,7 +166,7 @@ def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.N
 
 def _recipient(context: ApplyContext, command: c.NotifySignal | c.Cancel) -> InvocationUpdate | None:
     """Load the addressed invocation. If it is missing or completed, reply accordingly and return None."""
-    update = load(context, command.id)
+    update = access.load_for(context, command)
     if update is None:
         context.reply(command.request, Outcome.NOT_FOUND)
     elif update.row.status is Status.COMPLETED:

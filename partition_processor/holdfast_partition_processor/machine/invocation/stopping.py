@@ -38,7 +38,7 @@ def deadline_failure(row: Invocation) -> Failure:
     """Return the failure of an invocation whose deadline has passed."""
     assert row.flow is not None
     duration = format_duration(row.flow.deadline_ms)
-    message = f"deadline exceeded: {row.target.service}/{row.target.handler} did not end within {duration}"
+    message = f"deadline exceeded: {row.target.local_path} did not end within {duration}"
     return Failure(DEADLINE_CODE, message, ((DEADLINE_KEY, duration),))
 
 

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
 
 CANNOT_CANCEL = (
@@ -39,7 +40,7 @@ _INDEX_0 = bytes(4)
 
 def run_ended(target: c.Target) -> c.Failure:
     """Return the failure of a message that comes after the end of its workflow's run."""
-    return c.Failure(409, f"the run of {target.service}/{target.key} has ended")
+    return c.Failure(409, f"the run of {local_name(target.service)}/{target.key} has ended")
 
 
 def start_if_absent(context: ApplyContext, start: c.Invoke) -> None:
@@ -85,11 +86,13 @@ def deliver(context: ApplyContext, update: InvocationUpdate) -> None:
         _refuse(context, update, c.Failure(400, f"the input of the update can't be decoded: {error}"))
         return
     if run is None or not retention.is_workflow(run.row) or retention.is_expired(run.row, context.now_ms):
-        _refuse(context, update, c.Failure(404, f"workflow {target.service}/{target.key} has no run"))
+        _refuse(context, update, c.Failure(404, f"workflow {local_name(target.service)}/{target.key} has no run"))
     elif run.row.status is Status.COMPLETED:
         _refuse(context, update, run_ended(target))
     elif len(run.row.updates) >= UPDATES_WAITING_MAX:
-        message = f"{UPDATES_WAITING_MAX} updates wait for {target.service}/{target.key}, which is the limit"
+        message = (
+            f"{UPDATES_WAITING_MAX} updates wait for {local_name(target.service)}/{target.key}, which is the limit"
+        )
         _refuse(context, update, c.Failure(429, message))
     elif len(signal) > FRAME_BYTES_MAX:
         _refuse(context, update, c.Failure(413, f"the update has {len(signal)} bytes, the limit is {FRAME_BYTES_MAX}"))

@@ -17,7 +17,13 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import dropped_calls, references, step_failures, workflow_updates
+from holdfast_partition_processor.machine.invocation import (
+    access,
+    dropped_calls,
+    references,
+    step_failures,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.queries import callee_notification
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, step_records
@@ -48,14 +54,21 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.ids import NO_CALLEE, colocate_with_limit, invocation_id_of, workflow_id
-from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
+from holdfast_partition_processor.model.ids import (
+    NO_CALLEE,
+    colocate_with_limit,
+    idempotency_key_from,
+    invocation_id_of,
+    workflow_id,
+)
+from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.namespaces import SEPARATOR, reference_to, resolve_reference
 from holdfast_proto.workflow_messages import split_start
 
 CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
@@ -210,6 +223,8 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     if resolved is None:
         raise _invalid_call(message, f"{message.service_name}/{message.handler_name} was not resolved")
     target = resolved.target
+    if resolved.refusal is None and (SEPARATOR in target.service or SEPARATOR in update.row.target.service):
+        _check_access(context, update, resolved)
     if resolved.start is not None:
         check_start("Call", message.headers)
     has_needless_key = target.type is _WORKFLOW_RUN and message.HasField("idempotency_key")
@@ -227,9 +242,17 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
         update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, NO_CALLEE))
         _complete(context, update, M.CALL, message, failure=refusal)
         return
-    callee = invocation_id_of(target, _idempotency_key(message, resolved), fresh)
+    callee = invocation_id_of(target, _idempotency_key(update, message, resolved), fresh)
     update.complete(context, _CALLEE_COMPLETION, number, callee_notification(number, callee))
     call(context, update, callee, message, resolved)
+
+
+def _check_access(context: ApplyContext, caller: InvocationUpdate, call: ResolvedCall) -> None:
+    """Raise InvalidFrame unless the caller's namespace may use the handler, and the run that the call starts."""
+    namespace = caller.row.target.namespace
+    for each in (call, call.start):
+        if each is not None and not access.may_call(context, namespace, each.target):
+            raise InvalidFrame(f"{reference_to(namespace, each.target.service)} is not exported to this namespace")
 
 
 def _invalid_call(message: CallMessage, problem: str) -> InvalidFrame:
@@ -261,7 +284,7 @@ def call(
         by=_BY_SERVICE,
         by_id=update.id,
         sink=sink,
-        idempotency_key=_idempotency_key(message, resolved),
+        idempotency_key=_idempotency_key(update, message, resolved),
         execute_at_ms=execute_at_ms,
         completion_retention_ms=resolved.completion_retention_ms,
         journal_retention_ms=resolved.journal_retention_ms,
@@ -269,6 +292,7 @@ def call(
         is_repeated=is_repeated,
         deployment=resolved.deployment,
         reruns_failed=resolved.reruns_failed,
+        caller=update.row.target.service if context.format >= NAMESPACES_FORMAT else "",
     )
     if update.row.resets and dropped_calls.take(context, update, callee):
         command = replace(command, follows_reset=True)
@@ -291,26 +315,30 @@ def _start(caller: InvocationUpdate, resolved: ResolvedCall, headers: Sequence[p
         completion_retention_ms=run.completion_retention_ms,
         journal_retention_ms=run.journal_retention_ms,
         flow=run.flow,
+        caller=caller.row.target.service,
     )
 
 
-def _idempotency_key(message: CallMessage, resolved: ResolvedCall) -> str | None:
+def _idempotency_key(caller: InvocationUpdate, message: CallMessage, resolved: ResolvedCall) -> str | None:
     if resolved.target.type is _WORKFLOW_RUN or not message.HasField("idempotency_key"):
         return None
-    return within(message.scope, message.idempotency_key)
+    key = idempotency_key_from(caller.row.target.namespace, resolved.target.service, message.idempotency_key)
+    return within(message.scope, key)
 
 
 def attach(context: ApplyContext, update: InvocationUpdate, message: pb.AttachInvocationCommandMessage) -> None:
     """Request the result of another invocation, which is delivered to the journal when that one completes."""
-    target = attached_id("AttachInvocation", message)
-    context.send(Attach(target, _sink(update, M.ATTACH_INVOCATION, message), wait=True))
+    target = attached_id("AttachInvocation", message, update.row.target.namespace)
+    sink = _sink(update, M.ATTACH_INVOCATION, message)
+    context.send(Attach(target, sink, wait=True, namespace=access.sender_namespace(context, update.row)))
 
 
 def _get_output(context: ApplyContext, update: InvocationUpdate, message: pb.GetInvocationOutputCommandMessage) -> None:
     """Request another invocation's result; void if it has none yet. Restate's SDKs expect an unknown id to fail."""
-    target = attached_id("GetInvocationOutput", message)
+    target = attached_id("GetInvocationOutput", message, update.row.target.namespace)
     sink = _sink(update, M.GET_INVOCATION_OUTPUT, message)
-    context.send(Attach(target, sink, wait=False, must_exist=update.row.protocol > 0))
+    namespace = access.sender_namespace(context, update.row)
+    context.send(Attach(target, sink, wait=False, must_exist=update.row.protocol > 0, namespace=namespace))
 
 
 # ------------------------------------------------------------ signals
@@ -322,7 +350,7 @@ def _send_signal(context: ApplyContext, update: InvocationUpdate, message: pb.Se
     if message.WhichOneof("signal_id") == "name":
         notification.signal_name = message.name
     elif message.idx == SIGNAL_CANCEL:
-        context.send(Cancel(target))
+        context.send(Cancel(target, namespace=access.sender_namespace(context, update.row)))
         return
     else:
         notification.signal_id = message.idx
@@ -333,22 +361,26 @@ def _send_signal(context: ApplyContext, update: InvocationUpdate, message: pb.Se
             notification.failure.CopyFrom(message.failure)
         case _:
             notification.void.SetInParent()
-    context.send(NotifySignal(target, notification.SerializeToString()))
+    namespace = access.sender_namespace(context, update.row)
+    context.send(NotifySignal(target, notification.SerializeToString(), namespace=namespace))
 
 
 def signal_workflow(
     context: ApplyContext, update: InvocationUpdate, frame: StoredFrame, message: pb.SignalWorkflowCommandMessage
 ) -> None:
     """Append a SignalWorkflow command to the journal, and send its signal."""
-    resolved = frame.resolved
+    resolved, namespace = frame.resolved, update.row.target.namespace
+    if resolved is not None:
+        _check_access(context, update, resolved)
     start = None if resolved is None or resolved.start is None else _start(update, resolved, message.headers)
     update.append_command(context, frame.type, frame.body)
     if message.HasField("failure"):
         signal = pb.Notification(signal_name=message.name, failure=message.failure)
     else:
         signal = pb.Notification(signal_name=message.name, value=message.value)
-    run, sink = workflow_id(message.service_name, message.key), _sink(update, M.SIGNAL_WORKFLOW, message)
-    context.send(NotifySignal(run, signal.SerializeToString(), sink=sink, start=start))
+    run = workflow_id(resolve_reference(namespace, message.service_name), message.key)
+    sink = _sink(update, M.SIGNAL_WORKFLOW, message)
+    context.send(NotifySignal(run, signal.SerializeToString(), sink=sink, start=start, namespace=namespace))
 
 
 def take_signal_as_sent(context: ApplyContext, new: InvocationUpdate, message: pb.SignalWorkflowCommandMessage) -> None:
@@ -364,7 +396,8 @@ def _complete_awakeable(
         notification = pb.Notification(signal_id=signal, failure=message.failure)
     else:
         notification = pb.Notification(signal_id=signal, value=message.value)
-    context.send(NotifySignal(target, notification.SerializeToString()))
+    namespace = access.sender_namespace(context, update.row)
+    context.send(NotifySignal(target, notification.SerializeToString(), namespace=namespace))
 
 
 Effect: TypeAlias = Callable[[ApplyContext, InvocationUpdate, Any], None]

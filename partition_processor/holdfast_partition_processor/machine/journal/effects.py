@@ -211,7 +211,7 @@ def _count_unread_signals(context: ApplyContext, update: InvocationUpdate) -> No
     except DecodeError:
         return  # Another SDK uses these field numbers for something else.
     if extra.HasField("read_signals"):
-        update.row = replace(update.row, unread_signals=max(update.row.signals - extra.read_signals, 0))
+        update.row = update.row.with_extras(unread_signals=max(update.row.signals - extra.read_signals, 0))
 
 
 def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> None:

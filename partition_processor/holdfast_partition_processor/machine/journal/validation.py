@@ -37,7 +37,7 @@ from holdfast_partition_processor.model.frame_body import (
     check_length,
     decode,
 )
-from holdfast_partition_processor.model.ids import idempotent_id, workflow_id
+from holdfast_partition_processor.model.ids import idempotency_key_from, idempotent_id, workflow_id
 from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
@@ -48,6 +48,7 @@ from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, completion_fields
+from holdfast_proto.namespaces import DEFAULT, resolve_reference
 from holdfast_proto.workflow_messages import START_HEADER, split_start
 
 CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
@@ -212,23 +213,29 @@ def awakeable(name: str, text: str) -> tuple[bytes, int]:
     return target, signal
 
 
-def attached_id(name: str, message: AttachMessage) -> bytes:
-    """Return the id of the invocation that a command names by id, by workflow key or by idempotency key."""
+def _check_attach(name: str, message: AttachMessage) -> None:
+    attached_id(name, message, DEFAULT)
+
+
+def attached_id(name: str, message: AttachMessage, namespace: str) -> bytes:
+    """Return the id of the invocation that a handler in ``namespace`` names by id, workflow key or idempotency key."""
     match message.WhichOneof("target"):
         case "invocation_id":
             return invocation_id(name, message.invocation_id)
         case "workflow_target":
             workflow = message.workflow_target
             _check_scope(name, workflow.scope)
-            return workflow_id(workflow.workflow_name, scope.within(workflow.scope, workflow.workflow_key))
+            service = resolve_reference(namespace, workflow.workflow_name)
+            return workflow_id(service, scope.within(workflow.scope, workflow.workflow_key))
         case "idempotent_request_target":
             request = message.idempotent_request_target
             _check_scope(name, request.scope)
             key = scope.within(request.scope, request.service_key) if request.HasField("service_key") else None
             if not request.idempotency_key:
                 raise InvalidFrame(f"{name}: the idempotency key is empty")
-            idempotency_key = scope.within(request.scope, request.idempotency_key)
-            return idempotent_id(request.service_name, key, request.handler_name, idempotency_key)
+            service = resolve_reference(namespace, request.service_name)
+            idempotency_key = idempotency_key_from(namespace, service, request.idempotency_key)
+            return idempotent_id(service, key, request.handler_name, scope.within(request.scope, idempotency_key))
         case _:
             raise InvalidFrame(f"{name}: no target is set")
 
@@ -283,8 +290,8 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.ONE_WAY_CALL: (_check_call, _EVERY_HANDLER),
     M.SEND_SIGNAL: (_check_send_signal, _EVERY_HANDLER),
     M.RUN: (None, _EVERY_HANDLER),
-    M.ATTACH_INVOCATION: (attached_id, _EVERY_HANDLER),
-    M.GET_INVOCATION_OUTPUT: (attached_id, _EVERY_HANDLER),
+    M.ATTACH_INVOCATION: (_check_attach, _EVERY_HANDLER),
+    M.GET_INVOCATION_OUTPUT: (_check_attach, _EVERY_HANDLER),
     M.COMPLETE_AWAKEABLE: (_check_complete_awakeable, _EVERY_HANDLER),
     M.ANSWER_UPDATE: (_check_result, _RUN),
     M.SIGNAL_WORKFLOW: (_check_signal_workflow, _EVERY_HANDLER),

@@ -34,6 +34,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.namespaces import local_name
 
 NODES_MAX = 500
 """A search that meets more is dropped, since its message lists them all."""
@@ -81,15 +82,16 @@ def apply_end_deadlock(context: ApplyContext, command: c.EndDeadlock) -> None:
     if update is None:
         return
     row = update.row
-    cause = f"every holder of the limit {command.limit} waits, through other invocations or limits, for its own permit"
+    name = local_name(command.limit)
+    cause = f"every holder of the limit {name} waits, through other invocations or limits, for its own permit"
     if command.ticket:
         for hold in [each for each in row.holds if each.is_waiting and each.ticket == command.ticket]:
             failure = c.Failure(
-                holds.DEADLOCK, f"the wait for a permit of the limit {hold.name} is deadlocked: {cause}"
+                holds.DEADLOCK, f"the wait for a permit of the limit {local_name(hold.name)} is deadlocked: {cause}"
             )
             holds.fail_wait(context, update, hold, failure)
     elif _is_queued_call(row) and row.status_ms == command.since_ms:
-        problem = f"the call of {row.target.service}/{row.target.handler} can never start: {cause}"
+        problem = f"the call of {row.target.local_path} can never start: {cause}"
         lifecycle.finish(context, update, None, c.Failure(holds.DEADLOCK, problem))
 
 
@@ -199,7 +201,7 @@ def _awaited_by_command(
         callee = callee_of(context.storage, update.id, message.invocation_id_notification_idx)
         return None if callee is None else Node(NodeKind.INVOCATION, callee)
     if isinstance(message, pb.AttachInvocationCommandMessage):
-        return Node(NodeKind.INVOCATION, attached_id("AttachInvocation", message))
+        return Node(NodeKind.INVOCATION, attached_id("AttachInvocation", message, update.row.target.namespace))
     if code == MessageType.ACQUIRE_PERMIT:
         for hold in update.row.holds:
             if hold.number == number and hold.is_waiting and not hold.expires_ms:

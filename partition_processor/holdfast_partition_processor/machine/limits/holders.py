@@ -12,6 +12,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.hold import INDEXES_MAX, WAITERS_MAX, Holder, HoldRequest
+from holdfast_proto.namespaces import local_name
 
 SEARCH_INTERVAL_MS = 20_000
 SEARCHES_MS = 300_000
@@ -65,13 +66,15 @@ def unknown_limit(state: LimitState) -> c.Failure | None:
     """Return the refusal of a limit that has no numbers. It would admit everybody, and its name may be misspelt."""
     if not state.declared.is_none or state.rule is not None:
         return None
-    advice = f"write Limit(N, {state.name!r}), or set it with `holdfast limits set`"
-    return c.Failure(404, f"no code declares the limit {state.name}, and no operator has set it: {advice}")
+    advice = f"write Limit(N, {local_name(state.name)!r}), or set it with `holdfast limits set`"
+    return c.Failure(404, f"no code declares the limit {local_name(state.name)}, and no operator has set it: {advice}")
 
 
 def refusal_to_queue(state: LimitState, request: HoldRequest) -> c.Failure | None:
     if not request.waits:
-        return c.Failure(408, f"the limit {state.name} has no free permit")
+        return c.Failure(408, f"the limit {local_name(state.name)} has no free permit")
     if state.waiting >= WAITERS_MAX:
-        return c.Failure(429, f"the queue of the limit {state.name} is full: {WAITERS_MAX:,} wait for a permit")
+        return c.Failure(
+            429, f"the queue of the limit {local_name(state.name)} is full: {WAITERS_MAX:,} wait for a permit"
+        )
     return None

@@ -42,6 +42,7 @@ from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.namespaces import local_name
 from holdfast_proto.quantity import format_duration
 
 DEADLOCK = 508
@@ -100,7 +101,7 @@ def _refusal(update: InvocationUpdate, name: str) -> c.Failure | None:
     if row.flow is not None and name in row.flow.held:
         return _caller_holds(row.target, name)
     if row.flow is not None and any(use.name == name for use in row.flow.uses):
-        problem = f"{row.target.service}/{row.target.handler} runs under the limit {name}, and would wait for itself"
+        problem = f"{row.target.local_path} runs under the limit {local_name(name)}, and would wait for itself"
         return c.Failure(DEADLOCK, f"{problem} if it held a permit of it too; take the limit off the handler")
     if len(row.holds) >= HOLDS_MAX:
         return c.Failure(429, f"the invocation holds or awaits {HOLDS_MAX:,} permits, which is the limit")
@@ -119,7 +120,7 @@ def refusal_of_call(target: c.Target, flow: Flow) -> c.Failure | None:
 
 
 def _caller_holds(target: c.Target, name: str) -> c.Failure:
-    problem = f"{target.service}/{target.handler} needs a permit of the limit {name}, but its caller holds one"
+    problem = f"{target.local_path} needs a permit of the limit {local_name(name)}, but its caller holds one"
     advice = "call it after the block, use ctx.send, or pass it what the caller holds"
     return c.Failure(DEADLOCK, f"{problem} and waits for it, which can deadlock; {advice}")
 
@@ -180,7 +181,8 @@ def on_timer(context: ApplyContext, invocation_id: bytes, number: int) -> None:
     hold = None if update is None else _hold_of(update, number)
     if update is not None and hold is not None and hold.index is None:
         waited = format_duration(hold.expires_ms - hold.since_ms)
-        fail_wait(context, update, hold, c.Failure(408, f"the limit {hold.name} had no free permit within {waited}"))
+        problem = f"the limit {local_name(hold.name)} had no free permit within {waited}"
+        fail_wait(context, update, hold, c.Failure(408, problem))
 
 
 def fail_wait(context: ApplyContext, update: InvocationUpdate, hold: Hold, failure: c.Failure) -> None:

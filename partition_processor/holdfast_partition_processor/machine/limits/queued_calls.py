@@ -74,5 +74,5 @@ def _awaited_by(context: ApplyContext, update: InvocationUpdate, frame: bytes) -
     elif code == MessageType.ATTACH_INVOCATION:
         attach = pb.AttachInvocationCommandMessage.FromString(frame[HEADER_BYTES:])
         if not update.is_completed(context, attach.result_completion_id):
-            return attached_id("AttachInvocation", attach)
+            return attached_id("AttachInvocation", attach, update.row.target.namespace)
     return None

@@ -38,6 +38,7 @@ from holdfast_partition_processor.model.flow import (
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.namespaces import qualify
 
 STEP_PERMITS_MAX = 1_000
 """Maximum number of step permits that one attempt holds or awaits; they are in its row. Our SDK stays below it."""
@@ -120,7 +121,7 @@ def settle(context: ApplyContext, update: InvocationUpdate, message: ep.StepSett
 
     The permit remembers the new weight, so an attempt that adopts the step may repeat the settlement.
     """
-    name = message.limit[:NAME_CHARACTERS_MAX]
+    name = qualify(update.row.target.namespace, message.limit[:NAME_CHARACTERS_MAX])
     permit, change, slot_ms = _permit_of(update, message.step), 0, 0
     if message.HasField("weight"):
         weight = min(message.weight, RATE_MAX)

@@ -23,6 +23,7 @@ from holdfast_partition_processor.model.action import InboxInterrupted
 from holdfast_partition_processor.model.command import Failure, Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import Lock, Storage
+from holdfast_proto.namespaces import local_name
 
 SPECULATION_FORMAT = 3
 """The first log format in which interruptions are counted."""
@@ -30,7 +31,7 @@ SPECULATION_FORMAT = 3
 
 def self_deadlock(target: Target) -> Failure:
     """Return the failure for an exclusive handler that calls ``target`` while it holds the same key."""
-    key = f"{target.service}/{target.key}"
+    key = f"{local_name(target.service)}/{target.key}"
     return Failure(
         508,
         f"{key}/{target.handler} was called by the handler that holds {key}, which would wait for itself for ever; "

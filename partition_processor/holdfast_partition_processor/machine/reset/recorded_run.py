@@ -15,6 +15,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import resolve_reference
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
 _WITH_EFFECT = CALLS | {M.RUN, M.PUBLISH_EVENT}
@@ -135,7 +136,8 @@ class RecordedRun:
     def finds_callee_again(self, call: Entry) -> bool:
         """Return whether the callee's id follows from an idempotency key or a workflow key."""
         message = call.message
-        workflow = workflow_id(message.service_name, within(message.scope, message.key))
+        service = resolve_reference(self.row.target.namespace, message.service_name)
+        workflow = workflow_id(service, within(message.scope, message.key))
         return message.HasField("idempotency_key") or self.callee_of(call) == encode_invocation_id(workflow)
 
     def has_succeeded(self, step: Entry) -> bool:

@@ -207,6 +207,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         modified_ms=context.now_ms,
         by=row.by,
         by_id=row.by_id,
+        caller=row.caller,
         sinks=row.sinks,
         idempotency_key=row.idempotency_key,
         execute_at_ms=row.execute_at_ms if is_delayed else 0,

@@ -39,6 +39,7 @@ _HIDDEN_FIELDS = {
     "created_ms",
     "modified_ms",
     "by",
+    "caller",
     "incarnation",
     "origin",
     "extras",

@@ -151,6 +151,7 @@ class RegisterDeploymentRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """"host:port", "http://..." or "https://..." of a Restate SDK, or the ARN of a Lambda function"""
     force: _builtins.bool
@@ -158,6 +159,8 @@ class RegisterDeploymentRequest(_message.Message):
     breaking: _builtins.bool
     """Accept a change of a service's type."""
     dry_run: _builtins.bool
+    namespace: _builtins.str
+    """Set by the node that forwards the request. Clients omit it."""
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -173,10 +176,11 @@ class RegisterDeploymentRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         http: Global___HttpEndpoint | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "breaking", b"breaking", "dry_run", b"dry_run", "force", b"force", "http", b"http", "metadata", b"metadata"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "breaking", b"breaking", "dry_run", b"dry_run", "force", b"force", "http", b"http", "metadata", b"metadata", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2792,6 +2796,7 @@ class Job(_message.Message):
     CANCELLED_BY_FIELD_NUMBER: _builtins.int
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     ENDED_AT_MS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     action: Global___Job.Action.ValueType
     deployment: _builtins.str
@@ -2813,6 +2818,8 @@ class Job(_message.Message):
     created_at_ms: _builtins.int
     ended_at_ms: _builtins.int
     """0 until the job has ended."""
+    namespace: _builtins.str
+    """Absent for the default namespace."""
     @_builtins.property
     def filter(self) -> Global___JobFilter:
         """Absent if the invocations were named by id."""
@@ -2849,12 +2856,15 @@ class Job(_message.Message):
         cancelled_by: _builtins.str = ...,
         created_at_ms: _builtins.int = ...,
         ended_at_ms: _builtins.int = ...,
+        namespace: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_namespace", b"_namespace", "filter", b"filter", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "problem", b"problem", "rate", b"rate", "repeat", b"repeat", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_namespace", b"_namespace", "action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "namespace", b"namespace", "problem", b"problem", "rate", b"rate", "repeat", b"repeat", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__namespace: _TypeAlias = _typing.Literal["namespace"]  # noqa: Y015
+    _WhichOneofArgType__namespace: _TypeAlias = _typing.Literal["_namespace", b"_namespace"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__namespace) -> _WhichOneofReturnType__namespace | None: ...
 
 Global___Job: _TypeAlias = Job  # noqa: Y015
 

@@ -270,7 +270,12 @@ def one_line(text: Any, characters_max: int = 2_000) -> str:
 
 def with_address_option(text: str, address: str) -> str:
     """Add ``--address`` to each command quoted in ``text`` that contacts a node. An empty address changes nothing."""
-    return _NODE_COMMAND.sub(rf"\g<0> --address {address}", text) if address else text
+    return with_option(text, f"--address {address}") if address else text
+
+
+def with_option(text: str, option: str) -> str:
+    """Append ``option`` to each command quoted in ``text`` that contacts a node."""
+    return _NODE_COMMAND.sub(lambda command: f"{command[0]} {option}", text)
 
 
 # ---------------------------------------------------------------- search attributes

@@ -4,7 +4,7 @@
 
     rpc in admin.proto + @operation(...) on its implementation ──▶ Operation
         ├─ the gRPC handler, and the permission that the guard requires for it
-        ├─ what a token that is limited to services may do with it
+        ├─ what a token that is limited to services may do with it, and how it stays within a namespace
         ├─ the audit entry
         ├─ forwarding to the leader of the partition that the request concerns
         └─ the permission of each REST route that uses it; optionally the whole route, with its OpenAPI schemas
@@ -61,10 +61,15 @@ class Operation(Generic[RequestT, ResponseT]):
     """Whether the implementation has a third parameter, ``caller``."""
     permission: Permission
     restriction: Restriction | None
+    namespace_rule: Restriction | None
     audit: Audit
     leader_of: PartitionOf | None
     idempotent: bool
     rest: str | None
+
+    @property
+    def is_cluster_wide(self) -> bool:
+        return self.restriction is None and self.namespace_rule is None
 
 
 class _Decorator(Protocol):
@@ -77,6 +82,7 @@ def operation(
     permission: Permission,
     *,
     restriction: Restriction | None = None,
+    namespace_rule: Restriction | None = None,
     leader_of: PartitionOf | None = None,
     idempotent: bool = True,
     audit: Audit | None = None,
@@ -88,6 +94,8 @@ def operation(
         permission: What the caller's token must permit, over gRPC and REST alike.
         restriction: Confines the operation to the services of a token that is limited to some. Without it, such tokens
             are refused.
+        namespace_rule: Confines the operation to the request's namespace; by default the restriction does that too. An
+            operation with neither belongs to the whole cluster, and refuses tokens that are limited to namespaces.
         leader_of: Selects the partition on whose leader the method runs. Without it, the method runs on the node that
             received the request.
         idempotent: Whether the request may be sent to the next leader if the first one is lost after accepting it.
@@ -110,6 +118,7 @@ def operation(
             takes_caller=takes_caller,
             permission=permission,
             restriction=restriction,
+            namespace_rule=namespace_rule,
             audit=audit or (Audit.NONE if permission is Permission.READ else Audit.REQUEST),
             leader_of=leader_of,
             idempotent=idempotent,

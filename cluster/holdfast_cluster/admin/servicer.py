@@ -18,7 +18,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.access import restrictions
+from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.access.enforcement import run_restricted
 from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.audit import AuditLog
@@ -103,7 +103,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_proto.namespaces import NAMESPACE_HEADER
+from holdfast_proto.namespaces import NAMESPACE_HEADER, local_name
 
 logger = logging.getLogger(__name__)
 
@@ -170,6 +170,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             COUNT_INVOCATIONS: partial(answer_count, node),
             ASK_ABOUT_WAITS: partial(serve_question, node),
             EXPLAIN: self.explain_to_earlier_release,
+            namespace_rules.CHECK_NAMESPACES: partial(namespace_rules.serve_check, node),
             STATUS_OF_NODE: self._serve_status,
             TROUBLES_OF_NODE: self._serve_troubles,
             **node.backup_admin.between_nodes,
@@ -339,31 +340,40 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
 
     # ------------------------------------------------------------ Kafka
 
-    @operation(OPERATE, leader_of=catalog_partition, audit=Audit.NONE)  # It only reads, but returns secrets.
+    # It only reads, but returns secrets.
+    @operation(OPERATE, namespace_rule=namespace_rules.kafka_plan, leader_of=catalog_partition, audit=Audit.NONE)
     async def GetKafkaPlan(self, request: pb.GetKafkaPlanRequest) -> pb.KafkaPlan:
         return self._kafka.plan()
 
-    @operation(OPERATE, leader_of=catalog_partition, idempotent=False)
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, idempotent=False)
     async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
         return await self._kafka.change(request)
 
-    @operation(OPERATE, leader_of=catalog_partition, audit=Audit.NONE)  # Source processes send it every few seconds.
+    # Source processes send it every few seconds.
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, audit=Audit.NONE)
     async def SyncKafkaBookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
         return await self._bookmarks.sync(request)
 
     # ------------------------------------------------------------ sources
 
-    @operation(Permission.CALL, leader_of=catalog_partition, audit=Audit.NONE)  # Sent every few seconds.
+    # Sent every few seconds.
+    @operation(Permission.CALL, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, audit=Audit.NONE)
     async def ReportSources(self, request: pb.ReportSourcesRequest) -> pb.ReportSourcesResponse:
         await self._sources.report(request)
         return pb.ReportSourcesResponse()
 
-    @operation(READ, leader_of=catalog_partition, rest="GET /sources")
+    @operation(READ, namespace_rule=namespace_rules.list_sources, leader_of=catalog_partition, rest="GET /sources")
     async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
         """List the Kafka subscriptions and outbox tables, with their processes and their lag."""
         return pb.ListSourcesResponse(sources=self._sources.states())
 
-    @operation(OPERATE, leader_of=catalog_partition, idempotent=False, rest="POST /sources/forget")
+    @operation(
+        OPERATE,
+        namespace_rule=namespace_rules.by_name,
+        leader_of=catalog_partition,
+        idempotent=False,
+        rest="POST /sources/forget",
+    )
     async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
         """Stop expecting a reader for a source whose process is gone for good."""
         await self._sources.forget(request.name, dry_run=request.dry_run)
@@ -426,7 +436,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
 
     # ------------------------------------------------------------ the node
 
-    @operation(READ)
+    @operation(READ, namespace_rule=namespace_rules.get_status)
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node, status = self._node, local_status(self._node)
         if not request.with_findings:
@@ -468,6 +478,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             self.cluster.status(), self._troubles(), self._node.backup_admin.status()
         )
         status.findings.extend(backup_findings(backup))
+        if caller.namespaces is not None:
+            restrictions.retain(problems.troubles, partial(restrictions.confine_trouble, caller, self._node.catalog))
         if not caller.payloads:
             redact(problems)
         status.findings.extend([*trouble_findings(problems.troubles), *self._unresponsive(problems)])
@@ -538,13 +550,14 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
         return await self.audit.run(caller.name, operation.name, request, work, operation.audit is Audit.PER_ITEM)
 
     async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
-        if not caller.is_restricted:
-            return await self._run(operation, request, caller)
+        if caller.namespace and not operation.is_cluster_wide:
+            await namespace_rules.check_upgraded(self._node)
         call = restrictions.RestrictedCall(
             caller,
             self._node.catalog,
             run=lambda message: self._run(operation, message, caller),
             look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
+            among_namespaces=bool(caller.namespace) or self._node.may_have_namespaces,
         )
         return await run_restricted(operation, request, call)
 
@@ -612,7 +625,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             self._node, self._node.maintenance.others, HISTORY_OF_NODE, str(minutes).encode()
         )
         encoded = [self._node.history.encoded(minutes), *(each for each in responses.values() if each is not None)]
-        return merged(minutes, encoded, time.time(), caller.covers)
+        step, points, handlers = merged(minutes, encoded, time.time(), caller.covers)
+        return step, points, {local_name(name): total for name, total in handlers.items()}
 
     async def _serve_history(self, request: bytes) -> bytes:
         return self._node.history.encoded(int(request))

@@ -239,7 +239,14 @@ class Node:
         admin_http = AdminHttp(self, rest, self._siblings)
         serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
         secure = self.security.clients is not None
-        pages = Pages(serve_admin, serve_calls, tokens, secure=secure, grpc_port=lambda: self.grpc.port)
+        pages = Pages(
+            serve_admin,
+            serve_calls,
+            tokens,
+            secure=secure,
+            grpc_port=lambda: self.grpc.port,
+            namespaces=lambda: self.catalog.namespace_names,
+        )
         self.admin = HttpServer("admin", pages, ADMIN_LIMITS)
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.log: LogNode | None = None
@@ -285,6 +292,11 @@ class Node:
     @property
     def catalog(self) -> Catalog:
         return self.deployments.catalog
+
+    @property
+    def may_have_namespaces(self) -> bool:
+        """Whether there may be more than the default namespace. After a start, the catalog can't rule that out."""
+        return bool(self.catalog.namespace_names) or not self.deployments.is_loaded
 
     def readiness(self) -> tuple[bool, dict[str, str]]:
         """Return whether the node is ready, and its role in each partition.

@@ -11,6 +11,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
+from holdfast_cluster.admin.access.names import to_local
 from holdfast_cluster.admin.deployments.view import offered
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
@@ -186,7 +187,8 @@ async def get_deployment(request: RestRequest, deployment: str) -> Reply[Deploym
     found = await request.execute(Admin.GetDeployment, pb.GetDeploymentRequest(id=deployment))
     catalog = request.queries.catalog
     local = catalog.deployments.get(found.id)
-    return Reply(_detail(request, found, [] if local is None else offered(catalog, local)))
+    services = [] if local is None else [to_local(each, request.caller.namespace) for each in offered(catalog, local)]
+    return Reply(_detail(request, found, services))
 
 
 @ROUTES.add("PATCH", "/deployments/{deployment}", Admin.GetDeployment, Admin.MoveDeployment)

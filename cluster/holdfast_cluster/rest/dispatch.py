@@ -16,6 +16,7 @@ from typing import Any
 
 import grpc
 
+from holdfast_cluster.admin.access.enforcement import check_reach
 from holdfast_cluster.admin.servicer import OPERATIONS, AdminServicer
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_cross_origin
 from holdfast_cluster.rest import (
@@ -146,10 +147,13 @@ def _check_restrictions(request: RestRequest) -> None:
     route, caller = request.route, request.caller
     if route.checks_caller:
         return
-    if caller.services is not None and not (route.operations and all(each.restriction for each in route.operations)):
-        raise Forbidden(caller.needs_all_services(f"{route.method} {route.path}"))
+    what = f"{route.method} {route.path}"
+    for operation in route.operations:
+        check_reach(operation, caller, what)
+    if not caller.reaches_cluster and not route.operations:
+        raise Forbidden(caller.needs_cluster(what))
     if not caller.payloads and not route.operations:
-        raise Forbidden(caller.needs_payloads(f"{route.method} {route.path}"))
+        raise Forbidden(caller.needs_payloads(what))
 
 
 def _error(message: str) -> bytes:

@@ -179,8 +179,8 @@ def _event(event: pb.InvocationEvent) -> InvocationEvent:
 @ROUTES.add("GET", "/cluster-health", checks_caller=True)
 async def get_cluster_health(request: RestRequest) -> Reply[pb.ClusterStatus]:
     """Return the nodes and partitions. The findings omit problems of services, which /troubles lists."""
-    if request.caller.services is not None:
-        raise Forbidden(request.caller.needs_all_services("the status of the cluster"))
+    if not request.caller.reaches_cluster:
+        raise Forbidden(request.caller.needs_cluster("the status of the cluster"))
     return Reply(await request.admin.cluster.status())
 
 

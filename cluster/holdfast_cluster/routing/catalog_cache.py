@@ -43,6 +43,10 @@ class CatalogCache:
         self._until_loaded: list[CaughtUp] | None = []  # None once the catalog is loaded.
         self._polls = 0
 
+    @property
+    def is_loaded(self) -> bool:
+        return self._until_loaded is None
+
     def when_loaded(self, done: CaughtUp) -> None:
         """Call ``done`` once the catalog is loaded, or at once if it is."""
         if self._until_loaded is None:

@@ -249,6 +249,9 @@ _DECLARATIONS = {
 ROW_COUNT = "#"
 """A hidden column of every table that holds the number of equal rows that a row represents; see `shortcuts`."""
 
+OWNER = "#owner"
+"""A column that statements can't read. It holds a stored name of the row's namespace, if no other column does."""
+
 INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
 """The tables that have one row per invocation."""
 

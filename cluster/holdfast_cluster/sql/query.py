@@ -37,10 +37,11 @@ from holdfast_cluster.routing.admin_error import (
     Unavailable,
 )
 from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.sql.callers import with_callers
+from holdfast_cluster.sql.callers import Fetch, with_callers
 from holdfast_cluster.sql.columns import (
     COLUMNS,
     INVOCATIONS,
+    OWNER,
     ROW_COUNT,
     QueryError,
     QueryLimitExceeded,
@@ -48,6 +49,7 @@ from holdfast_cluster.sql.columns import (
     Row,
     Value,
 )
+from holdfast_cluster.sql.namespaces import NamespaceView
 from holdfast_cluster.sql.scan.pages import ID_COLUMNS, Filter, Page, Scan, lookup_of, read_page
 from holdfast_cluster.sql.scan.rows import ROWS
 from holdfast_cluster.sql.scan.table import PartitionView
@@ -67,6 +69,7 @@ from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.namespaces import DEFAULT, local_name, qualify
 from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
@@ -165,7 +168,9 @@ class Queries:
         """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
         try:
             number, scan = msgspec.msgpack.decode(request, type=tuple[int, Scan])
-            known = {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT} if scan.table in ROWS else set()
+            known = (
+                {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT, OWNER} if scan.table in ROWS else set()
+            )
         except msgspec.DecodeError as error:
             raise InvalidRequest(
                 f"cannot decode the scan request, which may be from another release: {error}"
@@ -265,6 +270,10 @@ class Queries:
         return self._node.catalog
 
     @property
+    def may_have_namespaces(self) -> bool:
+        return self._node.may_have_namespaces
+
+    @property
     def partitions(self) -> int:
         return self._node.router.partitions
 
@@ -322,19 +331,30 @@ class _Query:
         from holdfast_cluster.sql.engine import run  # Imported on first use, because SQLite takes 3 MiB.
 
         self._deadline = time.monotonic() + seconds_max
-        fetch = partial(with_callers, self._fetch)
+        fetch: Fetch = partial(with_callers, self._fetch)
+        views: list[Visibility | NamespaceView] = []  # From the statement to the partitions.
+        if caller.namespace or caller.is_tenant or self._queries.may_have_namespaces:
+            own = NamespaceView(fetch, caller)
+            fetch, views = own.rows, [own]
         if caller.is_restricted:
-            view = Visibility(fetch, caller, self._queries.catalog.services)
-            result = run(statement, view.visible_rows, seconds_max, newest=partial(self._newest_visible, view))
-        else:
-            result = run(statement, fetch, seconds_max, newest=self._newest)
-        return encode(Answer(result, self._missing))
+            registered = {local_name(each) for each in self._queries.catalog.services if caller.covers(each)}
+            view = Visibility(fetch, msgspec.structs.replace(caller, namespace=DEFAULT), registered)  # Names are local.
+            fetch, views = view.visible_rows, [view, *views]
+        newest = partial(self._newest_visible, views) if views else self._newest
+        return encode(Answer(run(statement, fetch, seconds_max, newest=newest), self._missing))
 
     def _newest_visible(
-        self, view: Visibility, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool
+        self,
+        views: Sequence[Visibility | NamespaceView],
+        table: str,
+        filters: tuple[Filter, ...],
+        skipped: int,
+        oldest: bool,
     ) -> tuple[int, Iterator[str]]:
         """Like `_newest`, but partitions apply no part of the OFFSET, because they would count hidden rows too."""
-        return self._newest(table, view.for_partitions(table, filters), 0, oldest)
+        for view in views:
+            filters = view.for_partitions(table, filters)
+        return self._newest(table, filters, 0, oldest)
 
     def _newest(self, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool) -> tuple[int, Iterator[str]]:
         """Implement `engine.Newest`: return how much of the OFFSET ``skipped`` was applied, and the ids by time."""
@@ -542,6 +562,7 @@ class _Query:
     def deployments(self) -> Iterator[dict[str, Value]]:
         for item in self._queries.catalog.deployments.values():
             yield {
+                OWNER: qualify(item.namespace, item.id),
                 "id": item.id,
                 "ty": "http",
                 "endpoint": as_uri(item.address),
@@ -567,10 +588,10 @@ class _Query:
     def rules_for_scopes(self) -> Iterator[dict[str, Value]]:
         """Yield the limit rules for scopes, in the form of Restate's ``sys_rules``."""
         for rule in self.limit_rules():
-            pattern = str(rule["pattern"])
+            pattern = local_name(str(rule["pattern"]))
             if pattern.startswith(SCOPE):
                 shown = {"pattern": pattern.removeprefix(SCOPE), "concurrency": rule["at_once"]}
-                yield rule | shown | {"last_modified": rule["modified_at"]}
+                yield rule | shown | {"last_modified": rule["modified_at"], OWNER: rule["pattern"]}
 
     def nodes(self) -> Iterator[dict[str, Value]]:
         for node in self._await(self._queries.cluster()).nodes:

@@ -140,14 +140,14 @@ class Visibility:
         if caller.services is not None:
             needed += [OWNERS[table][1], _CALLERS_SERVICE] if hides_callers else [OWNERS[table][1]]
         read = (*columns, *dict.fromkeys(name for name in needed if name not in columns))
-        masked = [(place, masks[name]) for place, name in enumerate(read) if name in masks]
+        hidden = [(place, masks[name]) for place, name in enumerate(read) if name in masks]
         tests = [(read.index(item.column), value_test(table, item)) for item in local]
         for page in self._fetch(table, read, self.for_partitions(table, filters)):
             rows = page if caller.services is None else self._own_rows(table, page, read.index(OWNERS[table][1]))
             if hides_callers:
                 rows = [self._without_other_caller(row, read) for row in rows]
-            if masked:
-                rows = [_masked(row, masked) for row in rows]
+            if hidden:
+                rows = [masked(row, hidden) for row in rows]
             yield [row[: len(columns)] for row in rows if all(test(row[place]) for place, test in tests)]
 
     def for_partitions(self, table: str, filters: tuple[Filter, ...]) -> tuple[Filter, ...]:
@@ -206,10 +206,10 @@ class Visibility:
         service = row[columns.index(_CALLERS_SERVICE)]
         if isinstance(service, str) and self._caller.covers(service):
             return row
-        return _masked(row, [(place, lambda _: HIDDEN) for place, name in enumerate(columns) if name in CALLER_COLUMNS])
+        return masked(row, [(place, lambda _: HIDDEN) for place, name in enumerate(columns) if name in CALLER_COLUMNS])
 
 
-def _masked(row: Row, masks: Sequence[tuple[int, Mask]]) -> Row:
+def masked(row: Row, masks: Sequence[tuple[int, Mask]]) -> Row:
     values = list(row)
     for place, mask in masks:
         if values[place] is not None:

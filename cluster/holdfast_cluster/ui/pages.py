@@ -27,10 +27,11 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, Screening, is_cross_origin, screen
-from holdfast_cluster.security.caller import ANYONE
+from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.permissions import ROLES, Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_cluster.ui import manual
+from holdfast_proto.namespaces import DEFAULT, display_name
 
 DIRECTORY = Path(__file__).parent / "static"
 INDEX = "index.html"
@@ -114,17 +115,26 @@ class Pages(Screening):
     """Handles requests for /ui, and passes all others to the admin handler."""
 
     def __init__(
-        self, admin: Handler, ingress: Handler, tokens: Tokens | None, *, secure: bool, grpc_port: Callable[[], int]
+        self,
+        admin: Handler,
+        ingress: Handler,
+        tokens: Tokens | None,
+        *,
+        secure: bool,
+        grpc_port: Callable[[], int],
+        namespaces: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """``admin`` and ``ingress`` check tokens themselves. ``secure`` is whether the listener has TLS.
 
-        ``grpc_port`` returns the port that the pages put into the CLI commands they show.
+        ``grpc_port`` returns the port that the pages put into the CLI commands they show, and ``namespaces`` those
+        that are in use besides the default one.
         """
         self._admin = admin
         self._ingress = ingress
         self._tokens = tokens
         self._secure = secure
         self._grpc_port = grpc_port
+        self._namespaces = namespaces
         self._files = PageFiles()
 
     def __call__(self, request: Request, responder: Responder) -> None:
@@ -208,10 +218,16 @@ class Pages(Screening):
             "name": None if role is None else caller.name,
             "role": role,
             "services": caller.services,
+            "namespaces": self._offered_namespaces(caller) if permits else [],
+            "must_choose_namespace": len(caller.namespaces or ()) > 1,
+            "cluster": caller.reaches_cluster,
             "payloads": caller.payloads,
             "grpc_port": self._grpc_port(),
         }
         return json.dumps(session).encode()
+
+    def _offered_namespaces(self, caller: Caller) -> list[str]:
+        return [display_name(each) for each in caller.namespaces or (DEFAULT, *sorted(self._namespaces()))]
 
     def _set_cookie(self, request: Request, token: bytes, seconds: int) -> bytes:
         """Without a Path, browsers confine the cookie to the directory of the request's URL, which ends in /ui."""

@@ -37,7 +37,8 @@ def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: 
     The result does not depend on the schedule that it replaces; `replace_schedule` applies the rules that do.
     """
     where = f"schedule {given.name[:80]!r}"
-    if not _NAME.fullmatch(given.name) or len(given.name.encode()) > SCHEDULE_NAME_BYTES_MAX:
+    local = local_name(given.name)
+    if not _NAME.fullmatch(local) or len(local.encode()) > SCHEDULE_NAME_BYTES_MAX:
         raise ScheduleRefused(
             f"{where}: a name must have 1 to {SCHEDULE_NAME_BYTES_MAX} bytes, no slash, and no space at either end"
         )

@@ -187,6 +187,10 @@ def apply_remove(context: ApplyContext, command: c.RemoveDeployment) -> None:
     context.storage.delete(t.DEPLOYMENTS, b"", command.id.encode())
     if context.format >= BACKUP_FORMAT:
         context.storage.put(t.META, b"", removed_key(command.id), 1)
+    if namespace := next(row.namespace for row in registered if row.id == command.id):
+        key = t.namespace_key(namespace)
+        record = context.storage.get(t.NAMESPACES, b"", key) or NO_RECORD
+        context.storage.put(t.NAMESPACES, b"", key, replace(record, had_deployments=True))
     _sync_schedules(context, registered)
     context.actions.append(DeploymentsChanged())
     context.reply(command.request, Outcome.DONE, command.id)

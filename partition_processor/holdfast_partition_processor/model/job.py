@@ -86,6 +86,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True):
     problem: str = ""  # Why the job is waiting, has failed, or has given up repeating.
     cancelled_by: str = ""
     ended_ms: int = 0
+    namespace: str = ""  # The job touches nothing outside it. Its request and `services` have local names.
 
 
 class PutJob(msgspec.Struct, frozen=True, array_like=True, tag=70):

@@ -17,6 +17,7 @@ class Namespace(msgspec.Struct, frozen=True, array_like=True):
     quotas: Quotas = Quotas()
     exports: tuple[tuple[str, str], ...] = ()  # Sorted: a service's stored name, and a namespace that may call it.
     deletion: str = ""  # The id of the job that is deleting the namespace.
+    had_deployments: bool = False  # Keeps the namespace known, since data can outlive its last deployment.
 
 
 NO_RECORD = Namespace()

@@ -196,6 +196,10 @@ class MemoryNode:
     def processors(self) -> dict[int, Partition]:
         return self.partitions
 
+    @property
+    def may_have_namespaces(self) -> bool:
+        return bool(self.catalog.namespace_names)
+
     async def spread_catalog(self) -> None:
         """Do nothing, because there are no other nodes."""
 

@@ -28,7 +28,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.text import Unreadable
 from tests.cluster.security.tenants import entry
-from tests.system.releases import SECOND, environment_of
+from tests.system.releases import PREVIOUS, SECOND, environment_of
 
 TOKEN = make_token("team")
 
@@ -73,11 +73,13 @@ def test_an_empty_list_of_services_does_not_mean_all(tmp_path):
         Tokens(str(tmp_path / "tokens.toml"))
 
 
-def test_the_previous_release_refuses_a_file_with_a_restricted_token(tmp_path):
-    """The release before it has no tokens at all."""
+@pytest.mark.parametrize(("release", "known"), [(SECOND, ["plain"]), (PREVIOUS, ["plain", "limited", "status"])])
+def test_an_earlier_release_refuses_a_file_with_a_restriction_that_it_does_not_know(tmp_path, release, known):
+    """The first release has no tokens at all."""
     entries = {"plain": ("operator", None), "limited": ("operator", ["shop"]), "status": ("status-only", None)}
-    for name, (role, services) in entries.items():
-        (tmp_path / name).write_text(entry(TOKEN, role, services))
+    entries["tenant"] = ("operator", None, 'namespaces = ["staging"]')
+    for name, rights in entries.items():
+        (tmp_path / name).write_text(entry(TOKEN, *rights))
     program = """if True:
         import sys
         from holdfast_cluster.security.tokens import Tokens, TokensError
@@ -88,12 +90,12 @@ def test_the_previous_release_refuses_a_file_with_a_restricted_token(tmp_path):
             except TokensError:
                 pass
     """
-    environment = os.environ | environment_of(SECOND, tmp_path)
+    environment = os.environ | environment_of(release, tmp_path)
     command = [sys.executable, "-c", program, *entries]
     accepted = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=True
     )
-    assert accepted.stdout.split() == ["plain"]
+    assert accepted.stdout.split() == known
 
 
 def test_the_lists_of_visible_fields_and_columns_name_only_ones_that_exist():

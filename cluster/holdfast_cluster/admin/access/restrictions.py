@@ -1,7 +1,7 @@
-"""Confines admin operations to the services of a token that is limited to some.
+"""Confines admin operations to the services that a caller covers: those of its namespace that its token allows.
 
 A *restriction* wraps an operation on the node that received the request: it checks the request, runs the operation and
-filters the response. An operation without one refuses such tokens.
+filters the response. It sees stored names. An operation without one refuses tokens that are limited to services.
 
 A request that names another service is refused. An invocation, schedule or deployment of another service is reported
 exactly like one that does not exist.
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class RestrictedCall:
-    """One request of a restricted caller. Both functions raise AdminError."""
+    """One request and its caller. Both functions raise AdminError."""
 
     caller: Caller
     catalog: Catalog
@@ -45,6 +45,8 @@ class RestrictedCall:
     """Runs the requested operation."""
     look_up: Callable[[str, Message], Awaitable[Any]]
     """Runs the reading operation with this name without restrictions, to learn which service something belongs to."""
+    among_namespaces: bool = True
+    """False if the request is in the default namespace, and the cluster is known to have no other."""
 
     def check(self, service: str) -> None:
         if not self.caller.covers(service):
@@ -60,7 +62,7 @@ async def in_implementation(call: RestrictedCall, request: Message) -> Any:
     return await call.run(request)
 
 
-def _retain(items: Any, is_wanted: Callable[[Any], bool]) -> None:
+def retain(items: Any, is_wanted: Callable[[Any], bool]) -> None:
     """Remove the unwanted items from a repeated field."""
     for index in reversed(range(len(items))):
         if not is_wanted(items[index]):
@@ -83,7 +85,7 @@ async def get_service(call: RestrictedCall, request: pb.GetServiceRequest) -> An
 
 async def list_services(call: RestrictedCall, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
     response: pb.ListServicesResponse = await call.run(request)
-    _retain(response.services, lambda service: call.caller.covers(service.manifest.name))
+    retain(response.services, lambda service: call.caller.covers(service.manifest.name))
     return response
 
 
@@ -96,19 +98,21 @@ async def set_limit(call: RestrictedCall, request: pb.SetLimitRequest) -> Any:
 
 async def list_troubles(call: RestrictedCall, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
     response: pb.ListTroublesResponse = await call.run(request)
-    _retain(response.troubles, lambda trouble: _confine_trouble(call, trouble))
+    retain(response.troubles, lambda trouble: confine_trouble(call.caller, call.catalog, trouble))
     return response
 
 
-def _confine_trouble(call: RestrictedCall, trouble: pb.Trouble) -> bool:
+def confine_trouble(caller: Caller, catalog: Catalog, trouble: pb.Trouble) -> bool:
     """Return whether a trouble concerns the caller, and remove from it what concerns others."""
     if trouble.kind == pb.Trouble.DEADLOCK:
-        return all(call.caller.covers(each.service) for each in trouble.involved)
-    _retain(trouble.involved, lambda each: call.caller.covers(each.service))
+        return all(caller.covers(each.service) for each in trouble.involved)
+    retain(trouble.involved, lambda each: caller.covers(each.service))
+    if trouble.source:
+        return caller.services is None and caller.covers(trouble.source)
     if trouble.kind != pb.Trouble.UNREACHABLE:
-        return trouble.kind == pb.Trouble.CLUSTER_PAUSED or call.caller.covers(trouble.service)
-    deployment = call.catalog.deployments.get(trouble.deployment_id)
-    covered = [] if deployment is None else [call.caller.covers(service.name) for service in deployment.services]
+        return trouble.kind == pb.Trouble.CLUSTER_PAUSED or caller.covers(trouble.service)
+    deployment = catalog.deployments.get(trouble.deployment_id)
+    covered = [] if deployment is None else [caller.covers(service.name) for service in deployment.services]
     if not all(covered):
         trouble.ClearField("invocations")
     return any(covered)
@@ -119,7 +123,7 @@ def _confine_trouble(call: RestrictedCall, trouble: pb.Trouble) -> bool:
 
 async def list_deployments(call: RestrictedCall, request: pb.ListDeploymentsRequest) -> pb.ListDeploymentsResponse:
     response: pb.ListDeploymentsResponse = await call.run(request)
-    _retain(response.deployments, lambda deployment: _confine_deployment(call.caller, deployment))
+    retain(response.deployments, lambda deployment: _confine_deployment(call.caller, deployment))
     return response
 
 
@@ -142,15 +146,15 @@ async def remove_deployment(call: RestrictedCall, request: pb.RemoveDeploymentRe
 
 async def list_workers(call: RestrictedCall, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
     response: pb.ListWorkersResponse = await call.run(request)
-    _retain(response.versions, lambda version: _confine_deployment(call.caller, version.deployment))
-    _retain(response.queues, lambda queue: call.caller.covers(queue.service))
+    retain(response.versions, lambda version: _confine_deployment(call.caller, version.deployment))
+    retain(response.queues, lambda queue: call.caller.covers(queue.service))
     return response
 
 
 def _confine_deployment(caller: Caller, deployment: pb.Deployment) -> bool:
     """Remove the other services from a deployment, with the counts that include them. Return whether any is left."""
     before = len(deployment.services)
-    _retain(deployment.services, lambda service: caller.covers(service.name))
+    retain(deployment.services, lambda service: caller.covers(service.name))
     if len(deployment.services) < before:
         deployment.ClearField("pinned_invocations")
         deployment.ClearField("drained")
@@ -262,7 +266,7 @@ async def list_schedules(call: RestrictedCall, request: pb.ListSchedulesRequest)
     scan = copy(request)
     while True:
         page: pb.ListSchedulesResponse = await call.run(scan)
-        _retain(page.schedules, lambda state: call.caller.covers(state.schedule.service))
+        retain(page.schedules, lambda state: call.caller.covers(state.schedule.service))
         if page.schedules or not page.next_page_token:
             return page
         scan.page_token = page.next_page_token

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.access import restrictions
+from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
     deployment_message,
@@ -41,7 +41,7 @@ READ, OPERATE = Permission.READ, Permission.OPERATE
 class DeploymentRpcs:
     _node: ServedNode
 
-    @operation(OPERATE, leader_of=catalog_partition)
+    @operation(OPERATE, namespace_rule=namespace_rules.register_deployment, leader_of=catalog_partition)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
         registration = await self._node.deployment_admin.register(
             request.address.strip(),
@@ -49,11 +49,12 @@ class DeploymentRpcs:
             breaking=request.breaking,
             dry_run=request.dry_run,
             metadata=request.metadata,
+            namespace=request.namespace,
             http=_http(request) if request.HasField("http") else None,
         )
         return self._registered(registration)
 
-    @operation(OPERATE, leader_of=catalog_partition)
+    @operation(OPERATE, namespace_rule=namespace_rules.move_deployment, leader_of=catalog_partition)
     async def MoveDeployment(self, request: pb.MoveDeploymentRequest) -> pb.RegisterDeploymentResponse:
         admin = self._node.deployment_admin
         registration = await admin.move(
@@ -108,7 +109,9 @@ class DeploymentRpcs:
     async def _serve_workers(self, _: bytes) -> bytes:
         return local_workers(self._node).SerializeToString()
 
-    @operation(OPERATE, leader_of=catalog_partition, rest="POST /workers/rollback")
+    @operation(
+        OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, rest="POST /workers/rollback"
+    )
     async def RollBackWorkers(self, request: pb.RollBackWorkersRequest) -> pb.RollBackWorkersResponse:
         """Send all new invocations to a version of workers."""
         version = request.version.strip()
@@ -124,7 +127,7 @@ class DeploymentRpcs:
             response.notes.append("no worker of this version is connected; new invocations wait until one is")
         return response
 
-    @operation(OPERATE, leader_of=catalog_partition, rest="POST /workers/ramp")
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, rest="POST /workers/ramp")
     async def RampWorkers(self, request: pb.RampWorkersRequest) -> pb.RampWorkersResponse:
         """Set a version's share of new invocations, in percent. 100 promotes it."""
         if not request.HasField("share") or request.share > FULL_SHARE:

@@ -129,6 +129,7 @@ def job_message(job: Job) -> pb.Job:
         failures=[item_message(*each) for each in progress.failures],
         created_by=job.creator,
         services=job.services or (),
+        namespace=job.namespace or None,
         cancelled_by=job.cancelled_by,
         created_at_ms=job.created_ms,
         ended_at_ms=job.ended_ms,

@@ -53,6 +53,7 @@ from holdfast_partition_processor.model.release import (
 )
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.namespaces import qualify
 
 JOB_STEP = "JobStep"
 """The name of the request between nodes."""
@@ -179,7 +180,7 @@ class JobParts:
     async def _select(self, processor: PartitionProcessor, step: Select) -> StepResult:
         job, invoker = step.job, self._node.invokers.get(processor.partition)
         request = request_of(job)
-        selection = filter_of(request, job.created_ms)
+        selection = filter_of(_with_stored_service(job), job.created_ms)
         conditions = selection.conditions()
         scanned, following = _scan(processor, t.INVOCATIONS, b"", step.start)
         if request.action in (pb.Job.RESET, pb.Job.RESTART):
@@ -253,6 +254,14 @@ class JobParts:
         return item(command)
 
 
+def _with_stored_service(job: Job) -> pb.CreateJobRequest:
+    """Return the job's request, with the name under which rows store the service of its filter."""
+    request = request_of(job)
+    if request.filter.service:
+        request.filter.service = qualify(job.namespace, request.filter.service)
+    return request
+
+
 def _with_request(command: RunJobItem, number: int) -> RunJobItem:
     return replace(command, request=number)
 
@@ -281,7 +290,9 @@ def _pending(
 
 def _is_within(job: Job, partition: int, row: Invocation) -> bool:
     """Return whether the invocation existed when the job was created, and the creator's token covers its service."""
-    return row.created_ms <= job.cutoffs_ms[partition] and Caller(services=job.services).covers(row.target.service)
+    return row.created_ms <= job.cutoffs_ms[partition] and Caller(
+        services=job.services, namespace=job.namespace
+    ).covers(row.target.service)
 
 
 def _has_item(processor: PartitionProcessor, job: Job, row: Invocation) -> bool:

@@ -27,7 +27,13 @@ from holdfast_cluster.admin.jobs.supervisor import JobSupervisor
 from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
-from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, NotUpgraded, Unavailable
+from holdfast_cluster.routing.admin_error import (
+    AdminError,
+    InvalidRequest,
+    NotFound,
+    NotUpgraded,
+    Unavailable,
+)
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -35,6 +41,8 @@ from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.namespaces import qualify
+from holdfast_proto.workers import covers
 
 CHANGE_JOB = "ChangeJob"
 """The name of the request with which a node creates or cancels a job on the leader of partition 0."""
@@ -60,15 +68,17 @@ class _Cancel(msgspec.Struct, frozen=True, tag=True):
 
 
 def _is_visible(job: pb.Job, caller: Caller) -> bool:
-    """Return whether the caller's token covers all services that the job may touch."""
+    """Return whether the job is in the caller's namespace, and the token covers all services that it may touch."""
+    if job.namespace != caller.namespace:
+        return False
     services = [job.filter.service] if job.filter.service else job.services
-    return bool(services) and all(map(caller.covers, services))
+    return caller.services is None or (bool(services) and all(covers(caller.services, each) for each in services))
 
 
 async def _own_selection(call: RestrictedCall, request: pb.CreateJobRequest) -> Any:
     """Refuse a filter that names another service. The job stores the caller's services, and stays within them."""
-    if request.filter.service and not call.caller.covers(request.filter.service):
-        raise Forbidden(call.caller.not_covered(request.filter.service))
+    if request.filter.service:  # A filter keeps its local names, as its SQL conditions do.
+        call.check(qualify(call.caller.namespace, request.filter.service))
     return await call.run(request)
 
 
@@ -118,6 +128,8 @@ class JobRpcs:
     async def CreateJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.Job:
         """Start a job that applies an action to many invocations."""
         check_request(request, self._job_clock_ms())
+        if caller.namespace and caller.namespace not in self._job_node.catalog.namespace_names:
+            raise NotFound(f"nothing is registered in the namespace {caller.namespace!r}")
         cutoffs_ms = await self._read_clocks(request)
         created_ms, named = cutoffs_ms[CATALOG_PARTITION], list(request.ids)
         if not named and has_listed_ids(request):
@@ -127,11 +139,13 @@ class JobRpcs:
         stored.ClearField("ids")
         key = request.idempotency_key or secrets.token_hex(16)
         job = Job(
-            id="job_" + hashlib.sha256(json.dumps([caller.name, key]).encode()).hexdigest()[:20],
+            id="job_"
+            + hashlib.sha256(json.dumps([caller.name, qualify(caller.namespace, key)]).encode()).hexdigest()[:20],
             request=stored.SerializeToString(),
             fingerprint=hashlib.sha256(request.SerializeToString(deterministic=True)).digest(),
             creator=caller.name,
             services=caller.services,
+            namespace=caller.namespace,
             created_ms=created_ms,
             cutoffs_ms=(NO_CUTOFF_MS,) * len(cutoffs_ms) if request.repeat else cutoffs_ms,
         )

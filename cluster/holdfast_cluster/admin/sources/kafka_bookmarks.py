@@ -19,6 +19,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import namespace_of, qualify
 
 DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
 """Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""
@@ -36,7 +37,7 @@ class BookmarkStore:
         """Apply the request's changes and return all bookmarks of its subscription. Raises AdminError."""
         if not request.subscription:
             raise InvalidRequest("subscription is empty")
-        name = _PREFIX + sha256(request.subscription.encode()).hexdigest()
+        name = _PREFIX + qualify(namespace_of(request.subscription), sha256(request.subscription.encode()).hexdigest())
         async with self._lock:
             processor = self._processors[CATALOG_PARTITION]
             stored = processor.storage.get(t.DOCUMENTS, b"", name.encode())

@@ -18,6 +18,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import SEPARATOR, local_name, namespace_of, qualify
 from holdfast_proto.text import Unreadable
 
 ENTRIES_MAX = 10_000
@@ -60,14 +61,14 @@ class KafkaAdmin:
                     name = request.remove_cluster
                     if name not in clusters:
                         raise NotFound(f"there is no Kafka cluster {name[:80]!r}")
-                    users = [id for id, item in subscriptions.items() if _parsed(item).cluster == name]
+                    users = [id for id, item in subscriptions.items() if _cluster_of(item) == name]
                     if users and not request.force:
                         raise Refused(f"{name!r} is used by {len(users)} subscriptions, such as {users[0]}; use force")
                     await self._store(_CLUSTER + name, None)
                 case "put_subscription":
                     subscription = request.put_subscription
                     _check_no_commands(subscription.options)
-                    self._check_sink(_parsed(subscription))
+                    self._check_sink(namespace_of(subscription.id), _parsed(subscription))
                     if request.create and subscription.id in subscriptions:
                         raise Refused(f"there is a subscription {subscription.id!r} already")
                     content = subscription.SerializeToString()
@@ -83,7 +84,7 @@ class KafkaAdmin:
 
     async def _store(self, name: str, content: bytes | None, others: int = 0) -> None:
         """Store a document, or delete it if ``content`` is None. ``others`` counts the existing ones of its kind."""
-        if len(name) > t.DOCUMENT_NAME_BYTES_MAX or not name.isascii():
+        if len(name.encode()) > t.DOCUMENT_NAME_BYTES_MAX or not name.replace(SEPARATOR, "", 1).isascii():
             raise InvalidRequest(f"a name must be ASCII, with at most {t.DOCUMENT_NAME_BYTES_MAX} characters")
         if content is not None and len(content) > ENTRY_BYTES_MAX:
             raise InvalidRequest(f"the entry has {len(content):,} bytes, the limit is {ENTRY_BYTES_MAX:,}")
@@ -91,12 +92,12 @@ class KafkaAdmin:
             raise Refused(f"there are {others:,} such entries already, which is the limit")
         await submit_command(self._processors[CATALOG_PARTITION], lambda request: PutDocument(name, content, request))
 
-    def _check_sink(self, subscription: Subscription) -> None:
+    def _check_sink(self, namespace: str, subscription: Subscription) -> None:
         """Raise InvalidRequest unless the subscription's handlers are registered."""
         for handler in (subscription.sink, subscription.refused):
             if not isinstance(handler, str):
                 try:
-                    self._catalog().resolve(handler.service, handler.name)
+                    self._catalog().resolve(qualify(namespace, handler.service), handler.name)
                 except CatalogError as error:
                     raise InvalidRequest(f"[META0009] {error.message}") from None
 
@@ -118,10 +119,17 @@ def _check_no_commands(properties: Mapping[str, str]) -> None:
             raise InvalidRequest(f"{name} executes code, so it is allowed only in the file of `holdfast kafka`")
 
 
+def _cluster_of(subscription: pb.KafkaSubscription) -> str:
+    """Return the stored name of a subscription's cluster. Its source and sink are stored with local names."""
+    return qualify(namespace_of(subscription.id), _parsed(subscription).cluster)
+
+
 def _parsed(subscription: pb.KafkaSubscription) -> Subscription:
     if not subscription.id:
         raise InvalidRequest("the subscription has no id")
     try:
-        return subscription_of(subscription.id, subscription.source, subscription.sink, dict(subscription.options))
+        return subscription_of(
+            local_name(subscription.id), subscription.source, subscription.sink, dict(subscription.options)
+        )
     except Unreadable as error:
         raise InvalidRequest(f"[META0009] {error}") from None

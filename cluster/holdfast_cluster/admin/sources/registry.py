@@ -24,6 +24,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import namespace_of, qualify, split
 from holdfast_proto.text import Unreadable, one_line
 
 SILENT_MS = 15_000
@@ -173,12 +174,14 @@ class SourceRegistry:
         return set(map(_subscription_name, self._subscriptions()))
 
     async def _store(self, name: str, content: bytes | None) -> None:
-        key = _PREFIX + sha256(name.encode()).hexdigest()
+        key = _PREFIX + qualify(namespace_of(name), sha256(name.encode()).hexdigest())
         await submit_command(self._processors[CATALOG_PARTITION], lambda request: PutDocument(key, content, request))
 
 
 def _subscription_name(item: pb.KafkaSubscription) -> str:
+    namespace, local_id = split(item.id)
     try:
-        return subscription_of(item.id, item.source, item.sink, dict(item.options)).name
+        name = subscription_of(local_id, item.source, item.sink, dict(item.options)).name
     except Unreadable:  # another release accepted it; no process of this release reads it, so it shows as silent
-        return f"{item.source} (subscription {item.id})"
+        name = f"{item.source} (subscription {local_id})"
+    return qualify(namespace, name)

@@ -32,7 +32,7 @@ def status(address: str, as_json: bool) -> None:
     that make no progress. Exit code 4 when the node does not respond, 1 while invocations are stranded or
     `holdfast cluster status` reports an error, such as a failing backup, and otherwise 0 whatever it shows.
 
-    With a token that is limited to services, it shows only what needs attention in those.
+    With a token that is limited to services or namespaces, it shows only what needs attention in those.
 
     \b
     Example:

@@ -21,6 +21,7 @@ from holdfast_cluster.cli.common.failure import (
     CommandFailed,
 )
 from holdfast_cluster.cli.common.options import CA, TOKEN_FILE
+from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE, method_path, parse_namespace
 from holdfast_proto.text import Unreadable, file_path, grpc_target, read, read_secret, secret
 
 if TYPE_CHECKING:
@@ -109,8 +110,9 @@ def connect(address: str) -> Iterator[Connection]:
         channel = grpc.insecure_channel(target, options=options)
     else:
         channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca or None), options=options)
+    namespace = click.get_current_context().meta.get(NAMESPACE_VARIABLE)
     with channel:
-        yield Connection(address, channel if token is None else AuthorizedChannel(channel, token))
+        yield Connection(address, AuthorizedChannel(channel, token, namespace) if token or namespace else channel)
 
 
 def _credentials() -> tuple[bytes | None, str | None]:
@@ -225,23 +227,28 @@ def has_invocation_id(error: Any) -> bool:
 
 
 class AuthorizedChannel:
-    """A channel wrapper that adds a bearer token to every request.
+    """A channel wrapper that adds a bearer token and the name of a namespace to every request.
 
     gRPC's call credentials can't be used, because they require TLS, which a proxy may have terminated.
     """
 
-    def __init__(self, channel: grpc.Channel, token: str) -> None:
+    def __init__(self, channel: grpc.Channel, token: str | None, namespace: str | None) -> None:
         self._channel = channel
-        self._metadata = (("authorization", f"Bearer {token}"),)
+        given = {"authorization": token and f"Bearer {token}", NAMESPACE_HEADER: namespace}
+        self._metadata = tuple((name, value) for name, value in given.items() if value)
+        self._namespace = namespace and parse_namespace(namespace)
 
-    def unary_unary(self, *names: Any, **options: Any) -> _AuthorizedMethod:
-        return _AuthorizedMethod(self._channel.unary_unary(*names, **options), self._metadata)
+    def unary_unary(self, path: str, **options: Any) -> _AuthorizedMethod:
+        return self._method(self._channel.unary_unary, path, options)
 
-    def unary_stream(self, *names: Any, **options: Any) -> _AuthorizedMethod:
-        return _AuthorizedMethod(self._channel.unary_stream(*names, **options), self._metadata)
+    def unary_stream(self, path: str, **options: Any) -> _AuthorizedMethod:
+        return self._method(self._channel.unary_stream, path, options)
 
-    def stream_stream(self, *names: Any, **options: Any) -> _AuthorizedMethod:
-        return _AuthorizedMethod(self._channel.stream_stream(*names, **options), self._metadata)
+    def stream_stream(self, path: str, **options: Any) -> _AuthorizedMethod:
+        return self._method(self._channel.stream_stream, path, options)
+
+    def _method(self, create: Callable[..., Any], path: str, options: dict[str, Any]) -> _AuthorizedMethod:
+        return _AuthorizedMethod(create(method_path(path, self._namespace), **options), self._metadata)
 
 
 class _AuthorizedMethod:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from holdfast_cluster.cli.common.durations import DurationType
+from holdfast_proto.namespaces import NAMESPACE_VARIABLE, BadNamespace, parse_namespace
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -55,7 +56,7 @@ def client_options(function: F) -> F:
 
 
 def connection_options(function: F) -> F:
-    """Add ``--address`` as the parameter ``address``, and ``--ca`` and ``--token-file``, which `connect` reads."""
+    """Add ``--address`` as the parameter ``address``, and the options that `connect` reads."""
     return _address_option(_credential_options(function))
 
 
@@ -68,13 +69,34 @@ def _credential_options(function: F) -> F:
             f"--{name}", variable, envvar=variable, metavar="FILE", expose_value=False, callback=_store_in_meta,
             help=f"{help} [env {variable}].",
         )(function)  # fmt: skip
-    return function
+    return click.option(
+        "--namespace",
+        NAMESPACE_VARIABLE,
+        metavar="NAME",
+        expose_value=False,
+        callback=_store_namespace,
+        help=f"The namespace to act in [env {NAMESPACE_VARIABLE}].",
+    )(function)
+
+
+def _store_namespace(context: click.Context, option: click.Parameter, value: str | None) -> None:
+    """The variable is read here, because click would take an empty one for absent, and so for the default namespace."""
+    named = os.environ.get(NAMESPACE_VARIABLE) if value is None else value
+    try:
+        if named is not None:
+            parse_namespace(named)
+    except BadNamespace as error:
+        raise click.BadParameter(str(error), param_hint=NAMESPACE_VARIABLE if value is None else None) from None
+    _store_in_meta(context, option, named)
 
 
 def credential_environment() -> dict[str, str]:
     """Return the environment for the SDK's `Credentials`, with the options applied. A token's file takes precedence."""
     meta = click.get_current_context().meta
-    environment = {**os.environ, **{name: meta[name] for name in (CA, TOKEN_FILE) if meta.get(name)}}
+    environment = {
+        **os.environ,
+        **{name: meta[name] for name in (CA, TOKEN_FILE, NAMESPACE_VARIABLE) if meta.get(name)},
+    }
     if meta.get(TOKEN_FILE):
         environment.pop("HOLDFAST_TOKEN", None)
     return environment

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from holdfast_proto.text import escaped, printable_json, with_address_option
+from holdfast_proto.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.text import escaped, printable_json, with_address_option, with_option
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -26,7 +27,7 @@ LAST_COLUMNS_MIN = 16
 
 
 def advice(text: str, address: str = "") -> str:
-    """Add ``--address`` to the commands that ``text`` suggests, so that a copied command reaches the same node.
+    """Add ``--address`` and ``--namespace`` to the commands that ``text`` suggests, so that they can be copied.
 
     The default is the address on this command's own command line, if there is one.
     """
@@ -34,6 +35,8 @@ def advice(text: str, address: str = "") -> str:
     if not address and context is not None:
         is_explicit = context.get_parameter_source("address") is ParameterSource.COMMANDLINE
         address = context.params["address"] if is_explicit else ""
+    if context is not None and context.get_parameter_source(NAMESPACE_VARIABLE) is ParameterSource.COMMANDLINE:
+        text = with_option(text, f"--namespace {context.meta[NAMESPACE_VARIABLE]}")
     return with_address_option(text, address)
 
 

@@ -9,10 +9,11 @@ import json
 from collections.abc import Callable
 
 from holdfast_cluster.admin.jobs.messages import filter_parameters, request_of
-from holdfast_cluster.sql.columns import Value
+from holdfast_cluster.sql.columns import OWNER, Value
 from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.job import Job
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import qualify
 
 
 def _filter(_: bytes, job: Job) -> str:
@@ -20,6 +21,7 @@ def _filter(_: bytes, job: Job) -> str:
 
 
 JOB_COLUMNS: dict[str, Callable[[bytes, Job], Value]] = {
+    OWNER: lambda _, job: qualify(job.namespace, job.id),
     "id": lambda _, job: job.id,
     "action": lambda _, job: pb.Job.Action.Name(request_of(job).action).lower(),
     "filter": _filter,
@@ -39,6 +41,7 @@ JOB_COLUMNS: dict[str, Callable[[bytes, Job], Value]] = {
 }
 
 AUDIT_COLUMNS: dict[str, Callable[[bytes, AuditRecord], Value]] = {
+    OWNER: lambda _, record: record.service,
     "number": lambda key, _: int.from_bytes(key, "big"),
     "at": lambda _, record: record.at_ms,
     "caller": lambda _, record: record.caller,

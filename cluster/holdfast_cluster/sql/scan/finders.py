@@ -18,6 +18,7 @@ from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_proto import admin_pb2
+from holdfast_proto.namespaces import local_name
 
 
 def _sub(start: Position | None) -> bytes:
@@ -175,4 +176,6 @@ def find_limits(
 def find_limits_of_scopes(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[bytes, LimitState]]]:
-    return (found for found in find_limits(part, lookup, start, columns) if found[1][1].name.startswith(SCOPE))
+    return (
+        found for found in find_limits(part, lookup, start, columns) if local_name(found[1][1].name).startswith(SCOPE)
+    )

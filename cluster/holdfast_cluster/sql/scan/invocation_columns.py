@@ -12,7 +12,7 @@ from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import type_name
 from holdfast_cluster.admin.invocations.listing import completion_result
 from holdfast_cluster.admin.invocations.view import describe_wait, is_ready
-from holdfast_cluster.sql.columns import Value
+from holdfast_cluster.sql.columns import OWNER, Value
 from holdfast_cluster.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES
 from holdfast_cluster.sql.scan.journal_json import future_json, waiting_json
 from holdfast_cluster.sql.scan.table import PartitionView, Read
@@ -37,6 +37,11 @@ _LIVE_BY_NUMBER = tuple(LIVE_STATUS.get(Status(number), "") if number else "" fo
 
 def invocation_target(_: PartitionView, row: Invocation) -> str:
     return target_text(row.target)
+
+
+def service_of(part: PartitionView, invocation_id: bytes) -> str | None:
+    row = part.view.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
+    return None if row is None else row.target.service
 
 
 def _scope(_: PartitionView, row: Invocation) -> str | None:
@@ -141,6 +146,7 @@ _RELATED: dict[str, Read] = {
     "last_failure_related_command_type": _related(lambda last: type_name(last.related_type)),
 }
 ATTEMPT_COLUMNS: dict[str, Read] = {
+    OWNER: lambda _, row: row.target.service,
     "id": lambda _, row: id_text(row.id),
     "partition": lambda part, _: part.number,
     "partition_key": lambda _, row: signed(int.from_bytes(row.id[:8], "big")),

@@ -7,8 +7,9 @@ from typing import Any
 
 from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import describe, type_name
-from holdfast_cluster.sql.columns import Value
+from holdfast_cluster.sql.columns import OWNER, Value
 from holdfast_cluster.sql.enumerations import LIVE_STATUS
+from holdfast_cluster.sql.scan.invocation_columns import service_of
 from holdfast_cluster.sql.scan.journal_json import full_json, lite_json, restate_error_code
 from holdfast_cluster.sql.scan.table import PartitionView, Read
 from holdfast_cluster.sql.scan.values import json_text, signed, time_text
@@ -19,6 +20,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, is_command
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import DEFAULT, namespace_of
 
 
 def _frame(read: Callable[[int, bytes], Value]) -> Read:
@@ -67,10 +69,12 @@ def _wake_up(code: int, body: bytes) -> str | None:
     return time_text(pb.SleepCommandMessage.FromString(body).wake_up_time) if code == MessageType.SLEEP else None
 
 
-def _entry(write: Callable[[int, bytes, Catalog, Callable[[], str | None]], str | None]) -> Read:
+def _entry(write: Callable[[int, bytes, Catalog, Callable[[], str | None], str], str | None]) -> Read:
     def value(part: PartitionView, row: tuple[bytes, bytes, t.Frame]) -> str | None:
         raw = row[2].raw
-        return write(HEADER.unpack_from(raw)[0], raw[HEADER_BYTES:], part.catalog, lambda: _invoked_id(part, row))
+        namespace = namespace_of(service_of(part, row[0]) or "") if part.catalog.namespace_names else DEFAULT
+        code, body = HEADER.unpack_from(raw)[0], raw[HEADER_BYTES:]
+        return write(code, body, part.catalog, lambda: _invoked_id(part, row), namespace)
 
     return value
 
@@ -83,6 +87,7 @@ def _promise(code: int, body: bytes) -> str | None:
 _PROMISES = {MessageType.GET_PROMISE, MessageType.PEEK_PROMISE, MessageType.COMPLETE_PROMISE}
 
 JOURNAL_COLUMNS: dict[str, Read] = {
+    OWNER: lambda part, row: service_of(part, row[0]),
     "partition_key": lambda _, row: signed(int.from_bytes(row[0][:8], "big")),
     "id": lambda _, row: encode_invocation_id(row[0]),
     "index": lambda _, row: int.from_bytes(row[1], "big"),
@@ -129,6 +134,7 @@ def _event_document(part: PartitionView, row: tuple[bytes, bytes, t.Event]) -> s
 
 
 EVENT_COLUMNS: dict[str, Read] = {
+    OWNER: JOURNAL_COLUMNS[OWNER],
     "partition_key": JOURNAL_COLUMNS["partition_key"],
     "id": JOURNAL_COLUMNS["id"],
     "after_journal_entry_index": lambda _, row: max(0, row[2].journal_length - 1),

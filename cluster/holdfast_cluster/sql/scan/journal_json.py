@@ -32,6 +32,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
 from holdfast_proto.journal_commands import COMMAND_MESSAGES, RESTATE_COMMANDS
+from holdfast_proto.namespaces import DEFAULT, resolve_reference
 
 _RESULTS = {"value": "Success", "failure": "Failure", "void": "Void", "completion_value": "Success",
             "completion_failure": "Failure", "invocation_id": "InvocationId", "state_keys": "StateKeys"}  # fmt: skip
@@ -43,7 +44,9 @@ Fields = dict[str, Any]
 _OWN_COMPLETIONS = (M.READ_LIST_COMPLETION, M.ACQUIRE_PERMIT_COMPLETION)
 
 
-def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
+def lite_json(
+    code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None], namespace: str = DEFAULT
+) -> str | None:
     """Return an entry without its payloads, or None if it is specific to Holdfast or cannot be decoded.
 
     ``callee`` returns the id of the invocation that a call has started.
@@ -62,7 +65,7 @@ def lite_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str
         return None
     fields: Fields = fields_of(message)
     if isinstance(message, _CALLS):
-        fields = {"invocation_id": callee(), "invocation_target": _target(message, catalog), **fields}
+        fields = {"invocation_id": callee(), "invocation_target": _target(message, catalog, namespace), **fields}
     name = _name(message)
     return _text({"Command": {kind: fields | ({"name": name} if name else {})}})
 
@@ -71,7 +74,9 @@ FULL_ENTRY_BYTES_MAX = 1024 * 1024
 """The size of the largest entry that is rendered with its payloads. The JSON is four times as long."""
 
 
-def full_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None]) -> str | None:
+def full_json(
+    code: int, body: bytes, catalog: Catalog, callee: Callable[[], str | None], namespace: str = DEFAULT
+) -> str | None:
     """Return an entry with its payloads. Like `lite_json`, but also None if it exceeds FULL_ENTRY_BYTES_MAX."""
     kind = type_name(code).partition(": ")[2]
     if len(body) > FULL_ENTRY_BYTES_MAX or code in _OWN_COMPLETIONS:
@@ -89,7 +94,7 @@ def full_json(code: int, body: bytes, catalog: Catalog, callee: Callable[[], str
     if "result" in fields:
         fields["result"] = _full_result(message)
     if isinstance(message, _CALLS):
-        fields = {"request": _request(message, catalog, callee()), **fields}
+        fields = {"request": _request(message, catalog, callee(), namespace), **fields}
     elif code in _PAYLOADS:
         fields |= _PAYLOADS[code](message)
     return _text({"Command": {kind: {**fields, "name": _name(message)}}})
@@ -103,15 +108,17 @@ def _name(message: Any) -> str:
     return name
 
 
-def _request(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalog: Catalog, callee: str | None) -> Any:
+def _request(
+    message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalog: Catalog, callee: str | None, namespace: str
+) -> Any:
     """Describe a call's request. The retentions come from the current catalog."""
-    found = catalog.found(message.service_name, message.handler_name)
+    found = catalog.found(resolve_reference(namespace, message.service_name), message.handler_name)
     settings = catalog.defaults if found is None else found.settings
     is_run = found is not None and found.handler.type is HandlerType.WORKFLOW_RUN
     retention_ms = settings.workflow_completion_retention_ms if is_run else settings.idempotency_retention_ms
     return {
         "invocation_id": callee,
-        "invocation_target": _target(message, catalog),
+        "invocation_target": _target(message, catalog, namespace),
         "span_context": _NO_SPAN,
         "parameter": list(message.parameter),
         "headers": _headers(message),
@@ -244,9 +251,9 @@ def _of_state(message: Any) -> Fields:
     return {"key": message.key.decode("utf-8", "replace")}
 
 
-def _target(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalog: Catalog) -> Fields:
+def _target(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalog: Catalog, namespace: str) -> Fields:
     service, handler, scope = message.service_name, message.handler_name, message.scope or None
-    found = catalog.services.get(service)
+    found = catalog.services.get(resolve_reference(namespace, service))
     if found is None or found.service.type is ServiceType.SERVICE:
         return {"Service": {"name": service, "handler": handler, "scope": scope}}
     types = {item.name: _HANDLERS.get(item.type, "Shared") for item in found.service.handlers}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import time
 
+from holdfast_cluster.sql.columns import OWNER
 from holdfast_cluster.sql.enumerations import STORED_STATUS
 from holdfast_cluster.sql.scan.admin_columns import AUDIT_COLUMNS, JOB_COLUMNS
 from holdfast_cluster.sql.scan.finders import (
@@ -36,6 +37,7 @@ from holdfast_cluster.sql.scan.invocation_columns import (
     failure_text,
     invocation_target,
     live_status,
+    service_of,
     target_text,
 )
 from holdfast_cluster.sql.scan.journal_columns import EVENT_COLUMNS, JOURNAL_COLUMNS
@@ -48,6 +50,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import local_name
 
 
 def _now_ms() -> int:
@@ -65,7 +68,7 @@ def _level(number: int) -> Read:
     """Return a reader for one level of a limit's name: 0 is the scope, and the others are parts of the limit key."""
 
     def value(_: PartitionView, row: tuple[bytes, LimitState]) -> str | None:
-        parts = row[1].name.removeprefix(SCOPE).split("/")
+        parts = local_name(row[1].name).removeprefix(SCOPE).split("/")
         return parts[number] if number < len(parts) else None
 
     return value
@@ -115,6 +118,7 @@ ROWS: dict[str, SqlTable] = {
     "sys_attributes": SqlTable(
         find_attributes,
         {
+            OWNER: lambda part, row: service_of(part, t.from_sortable_id(row[2])),
             "id": lambda _, row: encode_invocation_id(t.from_sortable_id(row[2])),
             "name": lambda _, row: row[0],
             "value": lambda _, row: row[1],
@@ -123,6 +127,7 @@ ROWS: dict[str, SqlTable] = {
     "sys_logs": SqlTable(
         find_logs,
         {
+            OWNER: lambda part, row: service_of(part, row[0]),
             "id": lambda _, row: encode_invocation_id(row[0]),
             "at": lambda _, row: time_text(row[1].at_ms),
             "level": lambda _, row: row[1].level,
@@ -203,6 +208,7 @@ ROWS: dict[str, SqlTable] = {
         find_limits_of_scopes,
         {
             "partition_key": lambda _, row: signed(int.from_bytes(row[0][:8], "big")),
+            OWNER: lambda _, row: row[1].name,
             "scope": _level(0),
             "l1": _level(1),
             "l2": _level(2),

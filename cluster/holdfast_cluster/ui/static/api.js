@@ -3,10 +3,15 @@
 /** The path of the pages, with a trailing slash. It is /ui/ unless a proxy serves them elsewhere. */
 export const ROOT = new URL(".", import.meta.url).pathname;
 
+/** The namespace of the pages below ns/NAME/, or undefined. It is in the URL, so that links and tabs keep theirs. */
+export const NAMESPACE = location.pathname.slice(ROOT.length).match(/^ns\/([\w-]+)(?:\/|$)/)?.[1];
+/** Returns the path of a namespace's pages, with a trailing slash. */
+export const rootOf = namespace => (namespace ? `${ROOT}ns/${namespace}/` : ROOT);
+
 /** Returns the URL of a page. A slash within a name becomes ~2F, because a proxy that decodes %2F would break the links in index.html. */
-export const pageUrl = to => ROOT + to.replace(/^[^?#]*/, path => path.replaceAll("~", "~7E").replaceAll("%2F", "~2F"));
+export const pageUrl = to => rootOf(NAMESPACE) + to.replace(/^[^?#]*/, path => path.replaceAll("~", "~7E").replaceAll("%2F", "~2F"));
 /** The inverse of `pageUrl`. */
-export const pageOf = url => url.slice(ROOT.length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~7E", "~"));
+export const pageOf = url => url.slice(rootOf(NAMESPACE).length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~7E", "~"));
 
 export class ApiError extends Error {
 	constructor(message, status) {
@@ -26,12 +31,14 @@ export const quoteBigIntegers = json => json.replace(JSON_WORDS, word => (/^-?\d
 /** Writes ~ for % in the path of a URL, because proxies decode or refuse some escapes. The node reverses this. */
 const proxySafe = url => url.replace(/^[^?]*/, path => path.replaceAll("~", "%7E").replaceAll("%", "~"));
 
+const HEADERS = { accept: "application/json", "x-holdfast-ui": "1", ...(NAMESPACE && { "holdfast-namespace": NAMESPACE }) };
+
 async function request(method, path, body, seconds = 20, headers = {}) {
 	let response;
 	try {
 		response = await fetch(ROOT + proxySafe(path), {
 			method,
-			headers: { accept: "application/json", "x-holdfast-ui": "1", ...(body === undefined ? {} : { "content-type": "application/json" }), ...headers },
+			headers: { ...HEADERS, ...(body === undefined ? {} : { "content-type": "application/json" }), ...headers },
 			body,
 			signal: AbortSignal.timeout(seconds * 1000)
 		});

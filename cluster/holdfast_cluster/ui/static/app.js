@@ -3,7 +3,7 @@ import { h, patch } from "./dom.js";
 import * as api from "./api.js";
 import { lacksLeaders, loadProblems, problems } from "./attention.js";
 import { clock, count, toggleUtc, usesUtc } from "./format.js";
-import { coversCluster, empty, icon, link, permits, richText } from "./parts.js";
+import { coversCluster, coversNamespace, empty, icon, link, permits, richText } from "./parts.js";
 import { openSearch } from "./search.js";
 
 const PAGES = [
@@ -22,8 +22,8 @@ const PAGES = [
 	["sql", "SQL", "sql"]
 ];
 
-const CLUSTER_PAGES = ["sources", "cluster", "backup"];
-const offeredPages = () => PAGES.filter(([path]) => coversCluster() || !CLUSTER_PAGES.includes(path));
+const OFFERED_IF = { sources: coversNamespace, cluster: coversCluster, backup: coversCluster };
+const offeredPages = () => PAGES.filter(([path]) => OFFERED_IF[path]?.() ?? true);
 const MANUAL = ["manual", "Manual", "manual"];
 // The page of the manual that explains each page.
 const TOPICS = {
@@ -53,12 +53,27 @@ let mustSignIn = false;
 
 const here = () => api.pageOf(location.pathname).split("/").filter(Boolean).map(decodeURIComponent);
 
+/** Returns a menu that opens the same section in another namespace, or false if there is no other. */
+function namespaceSwitch(section) {
+	const offered = permits.namespaces ?? [];
+	const current = api.NAMESPACE ?? offered[0];
+	const names = [...new Set([...offered, current])];
+	const options = names.map(name => h("option", { value: name, selected: name === current }, name));
+	const onchange = event => {
+		const chosen = event.target.value;
+		event.target.value = current; // The Back button may restore this page as it is.
+		location.assign(api.rootOf(chosen) + encodeURIComponent(section));
+	};
+	return names.length > 1 && h("select.namespace", { key: "namespace", label: "Namespace", title: "Namespace", onchange }, options);
+}
+
 function frame() {
 	const [first = ""] = here();
 	return h(
 		"nav",
 		{ id: "nav", label: "Pages" },
 		link("", { class: "brand", label: "Holdfast" }, h("img", { src: `${api.ROOT}logo.svg`, alt: "" }), h("span", "Holdfast")),
+		namespaceSwitch(first),
 		h("button.jump", { onclick: () => jump(), label: "Go to" }, icon("search"), h("span", "Go to…"), h("kbd", "/")),
 		h(
 			"div.pages",
@@ -294,10 +309,15 @@ if (who)
 		signed: who.needed && who.permits.length > 0,
 		known: true,
 		services: who.services,
+		namespaces: who.namespaces,
+		cluster: who.cluster,
 		payloads: who.payloads,
 		address: `${location.hostname}:${who.grpc_port}`.replace(/^(localhost|127.0.0.1):8081$/, "")
 	});
 mustSignIn = !!who?.needed && !permits.signed;
-show();
-pollHealth();
-watch();
+if (who?.must_choose_namespace && !api.NAMESPACE) location.replace(api.rootOf(who.namespaces[0]) + location.pathname.slice(api.ROOT.length) + location.search + location.hash);
+else {
+	show();
+	pollHealth();
+	watch();
+}

@@ -4,7 +4,7 @@ import * as api from "./api.js";
 import { moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, coversCluster, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
+import { ago, coversNamespace, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
 import { freeCapacity, queuesPart } from "./queues.js";
 
 const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
@@ -17,7 +17,7 @@ const isLatest = deployment => deployment.isRamp || deployment.services.some(one
 
 export default function deployments({ load }) {
 	const button = (label, action, props) => actionButton("operate", label, () => action().then(load), props);
-	const clusterButton = (...given) => coversCluster() && button(...given);
+	const namespaceButton = (...given) => coversNamespace() && button(...given);
 
 	return {
 		title: "Deployments",
@@ -38,8 +38,8 @@ export default function deployments({ load }) {
 					quiet(number(all.length)),
 					h("span.grow"),
 					all.some(one => !one.pinned && !isLatest(one)) && button("Remove unused…", removeDrainedDeployments),
-					versions.length > 0 && clusterButton("Roll back…", () => rollBackWorkers()),
-					clusterButton("Register…", registerDeployment, { class: "primary" })
+					versions.length > 0 && namespaceButton("Roll back…", () => rollBackWorkers()),
+					namespaceButton("Register…", registerDeployment, { class: "primary" })
 				),
 				incomplete(unfinished),
 				!all.length && empty("No deployment is registered", "Start a process with handlers and register its address, or start a worker."),
@@ -70,7 +70,7 @@ export default function deployments({ load }) {
 			failure && h("p.bad", failure),
 			h(
 				"footer.actions",
-				clusterButton("Move…", () => moveDeployment(deployment)),
+				namespaceButton("Move…", () => moveDeployment(deployment)),
 				button("Remove…", () => removeDeployment(deployment, address))
 			)
 		);
@@ -95,8 +95,8 @@ export default function deployments({ load }) {
 			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
 				"footer.actions",
-				deployment.services.some(one => !one.latest) && clusterButton("Make latest…", () => rollBackWorkers(name)),
-				clusterButton("Set share…", () => rampWorkers(name, ramp)),
+				deployment.services.some(one => !one.latest) && namespaceButton("Make latest…", () => rollBackWorkers(name)),
+				namespaceButton("Set share…", () => rampWorkers(name, ramp)),
 				button("Remove…", () => removeDeployment(deployment, `version ${name}`))
 			)
 		);

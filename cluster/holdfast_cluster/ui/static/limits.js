@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, previewList, warning } from "./forms.js";
-import { ago, coversCluster, empty, grid, head, incomplete, link, part, quiet, state, toast, toReference, until, url } from "./parts.js";
+import { ago, coversNamespace, empty, grid, head, incomplete, link, part, quiet, state, toast, toReference, until, url } from "./parts.js";
 
 const UNLIMITED_AT_ONCE = 1_000_000_000;
 const SHOWN = 200;
@@ -53,7 +53,7 @@ export default function limits({ load }) {
 		},
 		view({ limits: used, rules, declared, owners, missing, troubles }) {
 			// A token that is limited to services may set only the limits that are named after those.
-			const maySet = pattern => coversCluster() || owners.includes(pattern.split("/")[0]);
+			const maySet = pattern => coversNamespace() || owners.includes(pattern.split("/")[0]);
 			const edit = (label, pattern) =>
 				maySet(pattern) &&
 				button(label, () =>

@@ -1,6 +1,6 @@
 // Components that all pages share.
 import { h } from "./dom.js";
-import { pageUrl } from "./api.js";
+import { NAMESPACE, pageUrl } from "./api.js";
 import { duration, moment, since } from "./format.js";
 
 // Icons of 16 x 16 with a stroke of 1.5. Each state has its own shape, so that colour is never the only cue.
@@ -80,7 +80,10 @@ export function copy(given, label) {
 }
 
 /** Adds --address to a command if this node does not listen on the command line's default address. */
-export const withAddress = text => (permits.address && /^holdfast (?!dev|token)/.test(text) ? `${text} --address ${permits.address}` : text);
+export function withAddress(text) {
+	if (!/^holdfast (?!dev|token)/.test(text)) return text;
+	return [text, permits.address && `--address ${permits.address}`, NAMESPACE && `--namespace ${NAMESPACE}`].filter(Boolean).join(" ");
+}
 
 /** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s" or "42 s ago". */
 export function richText(text, links = true) {
@@ -166,4 +169,6 @@ export const may = permission => !permits.known || !!permits[permission];
 export const seesPayloads = () => permits.payloads !== false;
 export const hiddenPayloads = what => h("p.quiet", `${what} hidden for this token.`);
 /** Returns whether the token is for all services, which actions and pages that concern the whole cluster require. */
-export const coversCluster = () => !permits.services;
+export const coversCluster = () => permits.cluster !== false;
+/** Returns whether the token covers all services of its namespace. */
+export const coversNamespace = () => !permits.services;

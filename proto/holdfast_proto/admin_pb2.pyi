@@ -1176,6 +1176,7 @@ class Invocation(_message.Message):
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     ON_FAILURE_ID_FIELD_NUMBER: _builtins.int
     RESETS_FIELD_NUMBER: _builtins.int
+    NAME_SEED_FIELD_NUMBER: _builtins.int
     EARLIER_RUN_OF_FIELD_NUMBER: _builtins.int
     REPLACED_RUN_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1222,6 +1223,8 @@ class Invocation(_message.Message):
     """The handler that is called if it fails, as "service/handler"."""
     on_failure_id: _builtins.str
     """The id of that call, once it has failed."""
+    name_seed: _builtins.int
+    """After a checkpoint: the seed of the references that its handler names."""
     earlier_run_of: _builtins.str
     """If this is the copy of a run that was reset or replaced: the id that it had."""
     replaced_run_id: _builtins.str
@@ -1276,12 +1279,13 @@ class Invocation(_message.Message):
         on_failure: _builtins.str = ...,
         on_failure_id: _builtins.str = ...,
         resets: _abc.Iterable[Global___InvocationReset] | None = ...,
+        name_seed: _builtins.int = ...,
         earlier_run_of: _builtins.str = ...,
         replaced_run_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "status", b"status", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -704,6 +704,7 @@ class Open(_message.Message):
     OTHER_INPUTS_FIELD_NUMBER: _builtins.int
     IS_BATCH_FIELD_NUMBER: _builtins.int
     RESETS_FIELD_NUMBER: _builtins.int
+    NAME_SEED_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -769,6 +770,8 @@ class Open(_message.Message):
     """
     is_batch: _builtins.bool
     """the invocation is the run of a batch, so its input holds items; see gathering.py"""
+    name_seed: _builtins.int
+    """the seed of references that checkpoints keep; if 0, the random seed"""
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -839,10 +842,11 @@ class Open(_message.Message):
         other_inputs: _abc.Iterable[_builtins.str] | None = ...,
         is_batch: _builtins.bool = ...,
         resets: _abc.Iterable[Global___ResetPoint] | None = ...,
+        name_seed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "continued", b"continued", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "service", b"service", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     body: bytes
     is_coded: bool = False  # Whether its caller expects a result that the codec has encoded.
+    seed: int = 0  # The random seed of its call, from which its references follow.
 
 
 class ItemFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

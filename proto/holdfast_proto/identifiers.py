@@ -13,6 +13,7 @@ import binascii
 import secrets
 from array import array
 from functools import lru_cache
+from hashlib import blake2b
 from struct import Struct
 
 SCHEDULE_HEADER, DUE_HEADER = "holdfast-schedule", "holdfast-due"
@@ -62,6 +63,11 @@ def decode_invocation_id(text: str) -> bytes:
         return key + _decode_base62(body[_KEY_CHARACTERS:]).to_bytes(16, "big")
     except (KeyError, OverflowError):
         raise MalformedIdentifier(f"not an invocation id: {text!r}") from None
+
+
+def renewed_seed(seed: int, reset: int) -> int:
+    """Return the seed of named references after the reset with this number has renewed them; 0 stands for none."""
+    return int.from_bytes(blake2b(b"%d %d" % (seed, reset), digest_size=8).digest(), "big") if reset else seed
 
 
 def seed_of(invocation_id: bytes) -> int:

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, cast
 
 Fields = Mapping[str, str]
 """By name, the JSON of each field's default, which is empty if it has none."""
+TYPE_CHECKED_BYTES_MAX = 256 * 1024
+"""The largest body whose types a node checks, since that blocks the event loop."""
 HASHED = "#"
 """The start of a default that is given as a hash."""
 _CLASSES: Mapping[str, tuple[type, ...]] = {

@@ -349,9 +349,13 @@ class Context(ABC):
         """A random number generator that produces the same sequence in each attempt. Each task has its own."""
 
     @abstractmethod
-    def uuid(self) -> UUID:
-        """Return a random UUID that is the same in each attempt, for example as an idempotency key for
-        another service."""
+    def uuid(self, name: str = ..., /, *, item: int | None = None) -> UUID:
+        """Return a random UUID that is the same in each attempt, for example as an idempotency key for another service.
+
+        Each call returns a new one, except that a ``name`` gives the same one throughout a run. Use that where the
+        order of the work may differ after a restore, as in a loop over signals. A handler with the option ``batch``
+        must pass the index of an ``item`` in its list, and gets a value that belongs to that item's call.
+        """
 
     @abstractmethod
     def now(self) -> datetime:

@@ -103,14 +103,14 @@ class Published:
     """Who has received an event."""
 
     handlers: Mapping[str, str]
-    """The id of each subscriber's invocation, by ``service/handler``."""
+    """The id of each subscriber's invocation, by ``service/handler``, except for a workflow whose key had a run."""
     waiters: int
     """The number of invocations that were waiting for the event, or had asked to be cancelled by it."""
     previously_accepted: bool = False
     """Whether the idempotency key was used before. Nothing was published, and the rest describes the first time."""
     failed: Mapping[str, str] = field(default_factory=dict[str, str])
     """For each subscriber whose invocation has failed without running, the reason: the event lacks a value that the
-    template of one of its options needs."""
+    template of one of its options needs, or has the wrong type for a handler whose calls supersede each other."""
 
     @property
     def received(self) -> bool:

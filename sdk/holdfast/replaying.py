@@ -160,6 +160,7 @@ async def _replay(
         attempt=invocation.attempt,
         invocation_id=invocation.id,
         awakeables=invocation.awakeables,
+        name_seed=invocation.name_seed,
         resets=[each.point for each in invocation.resets if each.HasField("point")],
     )
     run = Replay(definition, opening, AttemptEnvironment(loop, StepExecutor(loop, threads), threads, codec=codec))

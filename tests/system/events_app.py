@@ -1,9 +1,19 @@
 """A subscriber and a waiter, for `test_events.py`."""
 
-from holdfast import Context, Event, ObjectContext, Service, VirtualObject, serve
+from holdfast import Context, Event, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext, serve
 
 paid = Event("order.paid", int)
 ledger, orders = VirtualObject("ledger"), Service("orders")
+packed, parcels = Event("order.packed"), Workflow("parcels")
+
+
+@parcels.main(on=packed)
+async def ship(ctx: WorkflowContext) -> None: ...
+
+
+@orders.handler
+async def pack(ctx: Context, key: str) -> bool:
+    return (await ctx.publish(packed[key])).received
 
 
 @ledger.handler(on=paid)
@@ -22,4 +32,4 @@ def collect(ctx: Context, key: str, count: int) -> list[int]:
 
 
 if __name__ == "__main__":
-    serve([ledger, orders])
+    serve([ledger, orders, parcels])

@@ -12,7 +12,7 @@ import pytest
 from examples.demo.client import Client
 from examples.demo.cluster import Machine, serving
 from holdfast import SyncClient
-from tests.system.events_app import booked, collect, paid
+from tests.system.events_app import booked, collect, pack, packed, paid
 from tests.waiting import eventually
 
 SECONDS_MAX = 120.0
@@ -36,6 +36,10 @@ def test_each_event_arrives_once_although_a_node_is_killed(tmp_path: Path) -> No
             {"handlers": {}, "waiters": 0, "previouslyAccepted": False, "failed": {}},
         )
         first = http.request("POST", "/holdfast/events/order.paid/a%2F1", 0, idempotency_key="zero").json()
+        for key in KEYS:  # The topic and the workflow are mostly in different partitions.
+            assert [client.call(pack, key), client.call(pack, key)] == [True, False]
+        # A receipt is wrong if it has to be sent during a stall of the workflow's partition.
+        assert sum(client.publish(packed[key]).received for key in KEYS * 3) < 3
 
         def booked_now(key: str) -> list[int]:
             return client.call(booked[key], idempotency_key=uuid4().hex)

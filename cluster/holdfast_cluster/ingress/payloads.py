@@ -17,15 +17,11 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
-from holdfast_proto.schemas import misfit_of
+from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX, misfit_of
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 from holdfast_proto.workflow_messages import START_HEADER, split_start
 
 # ---------------------------------------------------------------- declared input and output
-
-
-TYPE_CHECKED_BYTES_MAX = 256 * 1024
-"""The largest body that `check_types` reads, since that blocks the event loop."""
 
 
 def check_input(rule: PayloadRule, where: str, content_type: str | None, body: bytes) -> None:

@@ -41,6 +41,7 @@ from holdfast_cluster.routing.messages import (
 )
 from holdfast_cluster.routing.request import Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
+from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.invocation import original_input
@@ -60,8 +61,10 @@ from holdfast_partition_processor.model.command import (
     PublishEvent,
     Target,
 )
+from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import size_of
+from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import decode_invocation_id
 
@@ -70,6 +73,8 @@ logger = logging.getLogger(__name__)
 STREAM_PAGE_BYTES = 256 * 1024
 """Size of one page of a stream. A reader requests the next page when it is ready, so a stalled reader costs one page.
 """
+RECEIPT_POLL_SECONDS_MIN = 0.002
+"""The first pause between two looks at a receipt that workflows have yet to answer, which takes one commit."""
 
 _WORKFLOW_RUN, _ACCEPTED = HandlerType.WORKFLOW_RUN, Outcome.ACCEPTED  # Enum members are slow to read.
 Administration = Callable[[str, bytes], Awaitable[bytes]]
@@ -237,7 +242,7 @@ class LocalLeader(RequestHolder):
         question, request.number = request.question, 0
         if isinstance(question, Submit):
             if type(question.command) is PublishEvent and reply.outcome is Outcome.DONE:
-                self._send_receipt(request, reply)
+                self._send_receipt(request, question.command, reply)
             else:
                 self._answer(request, Replied(reply.outcome, reply.detail))
             return
@@ -262,16 +267,28 @@ class LocalLeader(RequestHolder):
                 execute_at_ms = row.execute_at_ms if row is not None else 0
             self._answer(request, Accepted(previously, execute_at_ms))
 
-    def _send_receipt(self, request: Request, reply: Reply) -> None:
-        """Respond to a publisher once its subscribers' invocations exist, so that it can use their ids at once."""
+    def _send_receipt(self, request: Request, event: PublishEvent, reply: Reply) -> None:
+        """Respond to a publisher once its subscribers' invocations exist, so that it can use their ids at once.
+
+        Workflows answer whether they have started just after that, and their answers correct the stored receipt.
+        """
         token = request.state = object()
+        receipt = msgspec.json.decode(reply.detail, type=Receipt)
 
-        def respond() -> None:
-            if request.holder is self and request.state is token:
-                self._answer(request, Replied(reply.outcome, reply.detail))
+        def respond(waited_seconds: float = 0.0) -> None:
+            if request.holder is not self or request.state is not token:
+                return
+            record_id = publication_id(event.id, event.event_id)
+            row = self.processor.storage.get(EVENT_PUBLICATIONS, b"", record_id) if self.processor.is_leading else None
+            if row is not None and row.unanswered and waited_seconds < DELIVERY_SECONDS_MAX:
+                pause = max(waited_seconds / 2, RECEIPT_POLL_SECONDS_MIN)
+                asyncio.get_running_loop().call_later(pause, respond, waited_seconds + pause)
+                return
+            stored = receipt if row is None else msgspec.json.decode(row.receipt, type=Receipt)
+            detail = msgspec.json.encode(replace(receipt, handlers=stored.handlers)).decode()
+            self._answer(request, Replied(reply.outcome, detail))
 
-        ids = msgspec.json.decode(reply.detail, type=Receipt).handlers.values()
-        self.processor.when_created(map(decode_invocation_id, ids), respond)
+        self.processor.when_created(map(decode_invocation_id, receipt.handlers.values()), respond)
 
     def completed(self, request: Request, result: InvocationCompleted) -> None:
         """Respond with the result of the invocation that the request waits for."""

@@ -268,7 +268,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
     if row.awakeables:
         opening.awakeables = row.awakeables
-    if row.extras is not None and row.extras.resets:
+    if row.extras is not None:
+        opening.name_seed = row.name_seed
         opening.resets.extend(reset_points(row))
     if state.absent:
         opening.absent_state.extend(state.absent)

@@ -54,6 +54,7 @@ def request_frames(
         node_time_ms=host.now_ms(),
         awakeables=row.awakeables,
         resets=reset_points(row),
+        name_seed=row.name_seed,
         newer_fields=newer_fields,
     )
     journal = host.read_journal(row.id, row.journal_length)

@@ -25,6 +25,8 @@ POSITION_TIME_SHIFT = 16
 """A position is the time in milliseconds, shifted by this many bits, plus a count of the events in that millisecond."""
 POSITION_TIME_MS_MAX = 2**46
 """A log may hold any time, but a position must fit into 64 bits."""
+SUBSCRIBER_CALLED = 2
+"""The notification of a sink that is a `Publication`. It learns at once whether its call has started a workflow."""
 
 
 class Audience(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -55,6 +57,7 @@ class KeptEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     audience: Audience
     index: int  # Of its log entry. It orders the event and an invocation of the same millisecond and partition.
     expires_ms: int  # Never before that of an earlier event of the topic.
+    repeated: tuple[int, int] = (0, 0)  # The time and index at which it was last published again.
 
 
 class Eviction(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -83,6 +86,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
     returned: tuple[int, ...] = ()  # The positions of events that it has given back, in order.
     taker: tuple[bytes, int] = (b"", 0)  # The id and incarnation of the invocation that `taken` is about.
     taken: tuple[tuple[int, int], ...] = ()  # For its latest waits, the completion id and the event's position.
+    early: tuple[int, ...] = ()  # For a run that has replaced a failed one, the older events that it has received.
 
 
 class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -91,6 +95,9 @@ class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
     receipt: str  # A `Receipt`, as JSON.
     token: bytes  # As in `PublishEvent`.
     digest: bytes  # As in `PublishEvent`.
+    position: int = 0
+    unanswered: tuple[tuple[int, str], ...] = ()  # The number and name of each workflow that has yet to answer.
+    publisher: tuple[bytes, int, int] | None = None  # The id, completion id and incarnation that await the receipt.
 
 
 def position_at(time_ms: int) -> int:

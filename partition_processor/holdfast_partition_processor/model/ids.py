@@ -133,6 +133,11 @@ def event_id(topic: bytes, services: tuple[str, ...] | None, identity: str | byt
     return hash_of(UUID_BYTES, b"event" + topic + kind, text, *sorted(services or ()))
 
 
+def publication_id(topic: bytes, event: bytes) -> bytes:
+    """Return the id of an event's `Publication`. It has the form of an invocation id, and routes to the topic."""
+    return topic[:PARTITION_KEY_BYTES] + event
+
+
 def receiver_id(identity: bytes) -> bytes:
     return hash_of(RECEIVER_BYTES, b"receiver" + identity)
 

@@ -18,13 +18,15 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.hold_blocks import HOLD_BLOCKS, open_blocks
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.named_references import check_call_of_batch
 from holdfast._handler.named_target import NamedTarget
 from holdfast._handler.open_calls import SAGA_BLOCK, CalleeId, OpenCall, OpenCalls
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import Runner
+from holdfast._handler.updates import CURRENT_UPDATE
 from holdfast._values import wire
 from holdfast._values.fields import Arguments
-from holdfast._values.passed_headers import passed_on
+from holdfast._values.passed_headers import named_in, passed_on
 from holdfast._values.target import checked_handler, checked_run, result_target, with_start
 from holdfast._values.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
 from holdfast.context import CallOptions, Future, Sent
@@ -132,6 +134,8 @@ class Calls(msgspec.Struct, eq=False):
         self, message: pb.CallCommandMessage, value: Any, path: str, output: Serde[Any], cancel_abandoned: bool | None
     ) -> Any:
         journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
+        if self._definition.takes_batches:
+            check_call_of_batch(message, self._invocation)
         if task := current_task_path():
             message.task = task
         if HOLD_BLOCKS.get():
@@ -158,12 +162,19 @@ class Calls(msgspec.Struct, eq=False):
         passed, trace = self._passed, self._invocation.trace
         if passed is None:
             passed = self._passed = passed_on(self._definition.passed_headers, self._invocation.raw_headers)
+        if (update := CURRENT_UPDATE.get()) is not None:
+            passed = self._passed_in(update)
         if passed:
             given = {name.lower() for name in headers or ()}
             headers = {**{name: value for name, value in passed.items() if name not in given}, **(headers or {})}
         if trace is not None:
             headers = {**trace.headers, **(headers or {})}
         return [pb.Header(key=key, value=value) for key, value in headers.items()] if headers else None
+
+    def _passed_in(self, update: pb.UpdateRequest) -> dict[str, str]:
+        """An update passes on its own values, and none of those of whoever started the run."""
+        chosen = (*self._definition.passed_headers, *named_in(self._invocation.raw_headers))
+        return passed_on((*chosen, *self._definition.updates[update.handler].passed_headers), update.headers)
 
     def _target(
         self, handler: Handler[..., Any], idempotency_key: str | None, headers: Mapping[str, str] | None
@@ -245,6 +256,8 @@ class Calls(msgspec.Struct, eq=False):
         return self._issue_send(message, target.body)
 
     def _issue_send(self, message: pb.OneWayCallCommandMessage, value: Any) -> Sent:
+        if self._definition.takes_batches:
+            check_call_of_batch(message, self._invocation)
         if task := current_task_path():
             message.task = task
         references = self._invocation.references
@@ -374,7 +387,7 @@ def check_id(decode: Callable[[str], object], id: str) -> None:
 
 def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
     try:
-        return definition.parameters.encode(args, kwargs)
+        return definition.encode(args, kwargs)
     except TypeError as error:
         raise UsageError(f"{definition.path} can't be called with these arguments, in {caller()}: {error}") from error
     except ValueError as error:

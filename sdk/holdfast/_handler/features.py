@@ -26,5 +26,7 @@ RERUN_FEATURES = 5
 """From this level on, a node starts a new run of a failed workflow for a call that asks for it."""
 WORKFLOW_SIGNAL_FEATURES = 5
 """From this level on, a node accepts SignalWorkflow."""
+NAMED_REFERENCE_FEATURES = 5
+"""From this level on, a node sends `Open.name_seed`."""
 
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"

@@ -146,7 +146,9 @@ class AttemptPayloads:
         if isinstance(message, pb.InputCommandMessage) and (batch := unpack_items(message.value.content)):
             self._coded_items = [item.is_coded for item in batch]
             self._encodes_output = any(self._coded_items)
-            message.value.content = pack([Item(_decoded_if_possible(self._codec, item.body)) for item in batch])
+            message.value.content = pack(
+                [Item(_decoded_if_possible(self._codec, item.body), seed=item.seed) for item in batch]
+            )
         elif isinstance(message, pb.OutputCommandMessage):
             self._convert_results(message, decode)
 

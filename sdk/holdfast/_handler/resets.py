@@ -60,9 +60,14 @@ class Resets:
         self._renewed: dict[Random, int] = {}  # The reset for which each generator was last seeded.
         self._numbered_for = 0
 
+    @property
+    def renewal(self) -> int:
+        """The number of the latest reset that the handler has passed and that renews references."""
+        return self._latest_passed(renews=True)
+
     def renew(self, generator: Random, task_seed: str = "") -> None:
         """Seed the generator anew if the handler has passed a reset that asks for that."""
-        number = self._latest_passed(renews=True)
+        number = self.renewal
         if number != self._renewed.get(generator, 0):
             self._renewed[generator] = number
             generator.seed(f"{self._seed} {task_seed} reset {number}")

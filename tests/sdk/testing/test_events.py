@@ -689,3 +689,51 @@ async def test_a_subscriber_that_could_not_take_the_value_is_refused() -> None:
 def test_a_timeout_can_cross_a_process_boundary() -> None:
     error = pickle.loads(pickle.dumps(EventTimeout("late", code=408)))  # noqa: S301 - its own bytes
     assert (type(error), str(error), error.code) == (EventTimeout, "late", 408)
+
+
+# ------------------------------------------------------------ workflows whose key has had a run
+
+
+async def test_a_workflow_counts_as_a_receiver_only_if_the_event_starts_it() -> None:
+    order = Workflow("order")
+
+    @order.main(on=tick)
+    async def ship(ctx: WorkflowContext) -> None: ...
+
+    async def announce(ctx: Context) -> list[bool]:
+        return [(await ctx.publish(tick["b"], number)).received for number in range(2)]
+
+    service, handler = served(announce)
+    async with Engine([order, service]) as engine:
+        assert (await engine.publish(tick["a"], 1)).received
+        await engine.attach(ship["a"])
+        for _ in range(2):
+            late = await engine.publish(tick["a"], 2, idempotency_key="late")
+            assert (late.received, late.handlers) == (False, {})
+        assert await engine.call(handler) == [True, False]
+
+
+@pytest.mark.parametrize("pause", [0, 5])
+async def test_only_a_new_run_of_a_failed_key_gets_an_event_that_is_sent_again_and_only_once(pause: int) -> None:
+    order = Workflow("order")
+
+    @order.main
+    async def collect(ctx: WorkflowContext) -> None:
+        got = []
+        await ctx.sleep(pause)
+        with suppress(EventTimeout):
+            while True:
+                got.append(await ctx.wait_for(tick["k"], timeout=60))
+        raise TerminalError(str(got))
+
+    async with Engine([order]) as engine:
+        for key, sent, expected in (("a", [1, 2, 3], [1, 2, 3]), ("a", [4, 2, 1, 5], [4, 2, 1, 5]), ("b", [1, 6], [6])):
+            handle = await engine.send(collect[key], rerun_failed=True)
+            for _ in range(2):
+                await engine.settle()
+                for number in sent:
+                    await engine.publish(tick["k"], number, idempotency_key=str(number))
+                await engine.advance(10)
+            with pytest.raises(TerminalError) as ended:
+                await handle.result()
+            assert ended.value.message == str(expected)

@@ -16,6 +16,7 @@ from holdfast import (
     DefinitionError,
     Event,
     IngressError,
+    InvalidValue,
     ObjectContext,
     RetryPolicy,
     Service,
@@ -621,6 +622,54 @@ async def test_a_paused_run_that_is_reset_keeps_its_key_and_then_frees_it() -> N
         await engine.advance("6s")
         await engine.reset(first.id, from_step="1")
         assert await outcomes([first, second]) == ["first", "second"]
+
+
+@pytest.mark.parametrize(("handler", "args"), [(index, ("a",)), (build, ())])
+async def test_an_older_input_is_not_revived(handler: Any, args: tuple[str, ...]) -> None:
+    async with Engine(SERVICES) as engine:
+        killed = await engine.send(handler, *args, "killed")
+        await killed.kill()
+        old = await engine.send(handler, *args, "old")
+        await engine.settle()
+        assert await engine.call(handler, *args, "new") == "new"
+        before = list(done)
+        with pytest.raises(IngressError, match="latest call of its key"):
+            await engine.reset(killed.id)
+        with pytest.raises(IngressError, match="superseded"):
+            await engine.reset(old.id, force=True)
+        raw_id = row_of(engine, old.id).id
+        engine._driver.node._processor.submit(c.RestartInvocation(raw_id, raw_id[:8] + bytes(16), 0, ""))
+        await engine.advance("2h")
+        assert done == before
+
+
+async def test_a_call_of_a_wrong_type_supersedes_nothing() -> None:
+    editor = Service("editor")
+    wrong: Any = 5
+
+    @editor.handler(debounce="5s", per="{headers.x-holdfast-event-key}", on=Event("edited", str))
+    async def save(ctx: Context, text: str) -> None:
+        await ctx.run(note, text)
+
+    @editor.handler
+    async def relay(ctx: Context, by_name: bool) -> None:
+        await (
+            ctx.call_by_name("app", "index", {"page": "a", "text": wrong}) if by_name else ctx.call(index, "a", wrong)
+        )
+
+    async with Engine([*SERVICES, editor]) as engine:
+        await engine.send(index, "a", "call")
+        await engine.publish(Event("edited", str)["a"], "event")
+        with pytest.raises(InvalidValue):
+            await engine.send(index, "a", wrong)
+        with pytest.raises(IngressError, match="text must be of type string"):
+            await engine.send(untyped(index), {"page": "a", "text": wrong})
+        for by_name in (False, True):
+            with pytest.raises(TerminalError, match="text"):
+                await engine.call(relay, by_name)
+        assert list((await engine.publish(Event("edited", int)["a"], wrong)).failed) == ["editor/save"]
+        await engine.advance("1m")
+        assert sorted(done) == ["call", "event"]
 
 
 async def test_a_failed_call_that_is_reset_is_gathered_again() -> None:

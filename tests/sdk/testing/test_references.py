@@ -6,13 +6,29 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from holdfast import Context, ObjectContext, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
+from holdfast import (
+    Context,
+    Event,
+    ObjectContext,
+    Service,
+    TerminalError,
+    UsageError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+    saga,
+)
+from holdfast._handler import named_references
+from holdfast.replaying import check_journals
 from holdfast.testing import Engine
 from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+from tests.sdk.testing.step_tools import detail_of
 
 payments, wallets = Service("payments"), VirtualObject("wallets")
 orders = Workflow("orders", workflow_completion_retention=60, journal_retention=60)
@@ -237,3 +253,152 @@ async def test_a_failure_handler_gets_the_same_references_after_a_restore() -> N
             await engine.settle()
         seen.append(dict(given))
     assert seen[0] == seen[1] != {}
+
+
+# ------------------------------------------------------------ named references
+
+
+class Reversing:
+    def encode(self, value: bytes) -> bytes:
+        return value[::-1]
+
+    decode = encode
+
+
+@pytest.mark.parametrize("codec", [None, Reversing()])
+async def test_an_item_keeps_its_references_in_any_batch_until_its_key_is_used_anew(codec: Any) -> None:
+    app = Service("app", idempotency_retention=60, journal_retention=60)
+
+    @app.handler(batch=3, max_wait=1)
+    async def bill(ctx: Context, names: list[str]) -> list[list[str]]:
+        await ctx.sleep(1)
+        return [[str(ctx.uuid(item=index)), str(ctx.uuid("fee", item=index))] for index in range(len(names))]
+
+    async def billed(engine: Engine, names: list[Any]) -> list[str]:
+        handles = {name: await engine.send(bill, name, idempotency_key=str(name)) for name in names}
+        return [each for name in "abc" for each in await handles[name].result()]
+
+    async with Engine([app], codec=codec) as engine:
+        before = await billed(engine, ["a", "b", "c"])
+    async with Engine([app], codec=codec) as engine:
+        assert await billed(engine, [7, "x", "c", "b", "a"]) == before
+        await engine.advance("1h")
+        assert len({*before, *await billed(engine, ["a", "b", "c"])}) == 12
+
+
+async def test_references_that_stand_for_no_item_or_name_are_refused() -> None:
+    app = Service("app")
+
+    def refuses(ctx: Context, *name: Any, item: Any = None) -> bool:
+        try:
+            ctx.uuid(*name, item=item)
+        except UsageError:
+            return True
+        return False
+
+    @app.handler(batch=1, max_wait=1)
+    async def batched(ctx: Context, names: list[str]) -> list[list[bool]]:
+        return [[refuses(ctx), refuses(ctx, "fee"), *(refuses(ctx, item=each) for each in (-1, 1, "a"))]]
+
+    @app.handler
+    async def plain(ctx: Context) -> list[bool]:
+        return [refuses(ctx, item=0), refuses(ctx, ""), refuses(ctx, None)]
+
+    async with Engine([app]) as engine:
+        assert await engine.call(batched, "a") + await engine.call(plain) == [True] * 8
+
+
+async def test_a_named_reference_depends_on_its_run_but_not_on_the_order_of_signals_or_on_checkpoints() -> None:
+    account = Workflow("account")
+
+    @account.main
+    async def collect(ctx: WorkflowContext) -> None:
+        name = await ctx.signal("pay", str)
+        await ctx.run(give, name, str(ctx.uuid(name)))
+        await ctx.checkpoint()
+
+    async def collected(engine: Engine, key: str, names: str) -> list[str]:
+        handle = await engine.send(collect[key], rerun_failed=True)
+        for name in names:
+            await engine.signal(collect[key], "pay", name)
+            await engine.settle()
+            await handle.kill()
+            await engine.reset(handle.id)
+        await handle.kill()
+        return [given.pop(name) for name in "ab"]
+
+    async with Engine([account]) as engine:
+        before = await collected(engine, "k", "ab")
+    async with Engine([account]) as engine:
+        assert await collected(engine, "k", "bxa") == before
+        assert len({*before, *await collected(engine, "k", "ab"), *await collected(engine, "other", "ab")}) == 6
+
+
+async def test_a_reset_renews_the_named_reference_of_undone_work_and_a_checkpoint_keeps_the_new_one() -> None:
+    shop = Workflow("shop")
+    charged: list[str] = []
+
+    def ship() -> None:
+        if len(charged) == 1:
+            raise TerminalError("no address")
+
+    @shop.main
+    async def place(ctx: WorkflowContext, is_shipped: bool) -> str:
+        if not is_shipped:
+            await ctx.sleep(1)
+            async with saga(ctx) as steps:
+                steps.undo(give, "refund", str(ctx.uuid("charge")))
+                await ctx.run(charged.append, str(ctx.uuid("charge")))
+                await ctx.run(ship)
+            await ctx.checkpoint(True)
+        return str(ctx.uuid("charge"))
+
+    async with Engine([shop]) as engine:
+        with pytest.raises(TerminalError):
+            await engine.call(place["k"], False)
+        await engine.reset(place["k"])
+        assert await engine.attach(place["k"]) == charged[1] != charged[0] == given["refund"]
+
+
+@pytest.mark.parametrize("how", ["signal", "event", "batch"])
+@pytest.mark.parametrize("is_safe", [False, True])
+async def test_references_that_a_restore_could_swap_get_one_warning(
+    how: str, is_safe: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(named_references, "_warned_places", set())
+    app, tick = Service("app"), Event("tick")
+
+    @app.handler(batch=1, max_wait=1)
+    async def batched(ctx: Context, names: list[str]) -> None:
+        await ctx.options(idempotency_key=str(ctx.uuid(item=0)) if is_safe else None).call(nothing)
+
+    @app.handler
+    async def loop(ctx: Context) -> None:
+        for _ in range(1 if is_safe else 3):
+            ctx.send_signal(ctx.id, "tick", 1)
+            ctx.publish(tick["k"])
+            await (ctx.signal("tick", int) if how == "signal" else ctx.wait_for(tick["k"]))
+            ctx.uuid()
+
+    async with Engine([app, payments]) as engine:
+        await (engine.call(batched, "a") if how == "batch" else engine.call(loop))
+    assert caplog.text.count("after a restore") == (not is_safe)
+
+
+def test_an_exported_journal_replays_with_the_named_references_that_it_had(tmp_path: Path) -> None:
+    app = Service("app")
+
+    @app.handler
+    async def bill(ctx: Context, is_first: bool) -> None:
+        if is_first:
+            await ctx.checkpoint(False)
+        await ctx.run(give, "fee", str(ctx.uuid("fee")))
+
+    async def export() -> None:
+        async with Engine([app]) as engine:
+            handle = await engine.send(bill, True)
+            await handle.result()
+            (tmp_path / "bill.journal").write_bytes(detail_of(engine, handle.id).SerializeToString())
+
+    asyncio.run(export())
+    check_journals([app], tmp_path)

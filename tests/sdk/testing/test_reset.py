@@ -963,7 +963,7 @@ async def test_an_item_of_a_batch_is_not_reset() -> None:
 
     @service.handler(batch=2, max_wait="1s")
     async def send(ctx: Context, items: list[int]) -> None:
-        await ctx.run(charge, ctx.uuid())
+        await ctx.run(charge, ctx.uuid(item=0))
         await ctx.run(ship)
 
     async with Engine([service]) as engine:

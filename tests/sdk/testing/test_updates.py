@@ -597,3 +597,27 @@ async def test_what_a_validator_changes_is_discarded(main: Any, caplog: pytest.L
         await engine.call(shop.close["k"])
         assert (await started.result(), shop.charged) == (["tea", "pot"], ["pot"])
     assert "the validator of shop/buy has changed the run's variables" in caplog.text
+
+
+async def test_an_update_passes_on_its_own_headers_and_the_run_those_of_its_starter() -> None:
+    desk, audit = Workflow("desk", pass_headers=["x-tenant"]), Service("audit")
+
+    @audit.handler
+    async def tenant(ctx: Context) -> str | None:
+        return ctx.headers.get("x-tenant")
+
+    @desk.main
+    async def run(ctx: WorkflowContext) -> list[str | None]:
+        seen: list[str | None] = []
+        await ctx.handle_updates(seen, until=lambda: len(seen) == 3)
+        return [*seen, await ctx.call(tenant)]
+
+    @desk.update
+    async def ask(ctx: WorkflowContext, seen: list[str | None]) -> None:
+        seen.append(await ctx.call(tenant))
+
+    async with Engine([desk, audit]) as engine:
+        handle = await engine.send(run["k"], headers={"x-tenant": "a"})
+        for headers in ({"x-tenant": "b"}, {}, {"x-tenant": "c"}):
+            await engine.call(ask["k"], headers=headers)
+        assert await handle.result() == ["b", None, "c", "a"]

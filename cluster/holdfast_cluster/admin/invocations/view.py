@@ -127,6 +127,7 @@ def invocation_message(
         attributes={name: attribute_text(value) for name, value in row.attributes} if row.attributes else None,
         awakeables=row.awakeables,
         checkpoints=row.checkpoints,
+        name_seed=row.name_seed,
         resets=[_reset_message(row, each) for each in row.resets] if row.resets else None,
         replaced_run_id=encode_invocation_id(row.replaced_run) if row.replaced_run else "",
         earlier_run_of=encode_invocation_id(row.earlier_run_of) if row.earlier_run_of else "",

@@ -16,18 +16,20 @@ The timeout of a wait is a timer of the topic, so one log decides whether the ev
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import islice, takewhile
 
 import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
+from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.event import (
     POSITION_TIME_SHIFT,
     RECEIVER_BYTES,
+    SUBSCRIBER_CALLED,
     TOPIC_ID_BYTES,
     Audience,
     Cursor,
@@ -38,11 +40,11 @@ from holdfast_partition_processor.model.event import (
     position_at,
     position_key,
 )
-from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import value_prefix
+from holdfast_proto.framing import MessageType, value_prefix
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from holdfast_proto.namespaces import local_name
 
@@ -60,7 +62,7 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
     if len(command.id) != TOPIC_ID_BYTES or len(command.event_id) != INVOCATION_ID_BYTES - PARTITION_KEY_BYTES:
         context.reply(command.request, Outcome.INVALID, "the event has a malformed id")
         return
-    record_id = command.id[:PARTITION_KEY_BYTES] + command.event_id
+    record_id = publication_id(command.id, command.event_id)
     earlier = context.storage.get(t.EVENT_PUBLICATIONS, b"", record_id) if command.may_repeat else None
     if earlier is not None:
         _answer_repetition(context, command, earlier)
@@ -70,15 +72,50 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
         context.reply(command.request, Outcome.GONE, problem)
         return
     position, event = _keep(context, command)
-    handlers = dict(_call_subscriber(context, command, position, each) for each in command.subscribers)
+    handlers = dict(_call_subscriber(context, command, position, number) for number in range(len(command.subscribers)))
     failed = {each.name: each.refusal for each in command.subscribers if each.refusal}
     waiters = _offer(context, command.id, position, event)
     receipt = msgspec.json.encode(events.Receipt(handlers, waiters, failed=failed)).decode()
-    if command.may_repeat:
-        context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, Publication(receipt, command.token, command.digest))
+    unanswered = tuple((number, each.name) for number, each in enumerate(command.subscribers) if _may_not_start(each))
+    if command.may_repeat or unanswered:
+        publication = Publication(receipt, command.token, command.digest, position=position, unanswered=unanswered)
+        if unanswered and (sink := command.sink) is not None:
+            publication = replace(publication, publisher=(sink.caller, sink.completion_id, sink.incarnation))
+            command = replace(command, sink=None)
+        context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, publication)
         due_ms = context.now_ms + events.IDEMPOTENCY_RETENTION_MS
         context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
     _answer(context, command, receipt)
+
+
+def _may_not_start(subscriber: c.Subscriber) -> bool:
+    """A workflow's key may have a run already, which only that run's partition knows."""
+    return subscriber.target.type is c.HandlerType.WORKFLOW_RUN and not subscriber.refusal
+
+
+def apply_subscriber_called(context: ApplyContext, response: c.InvocationResponse) -> None:
+    """Take a workflow that has not started out of the receipt. After the last answer, a handler gets that receipt."""
+    record_id, number = response.sink.caller, response.sink.completion_id
+    if len(record_id) != INVOCATION_ID_BYTES:
+        return  # A log may hold any command.
+    row = context.storage.get(t.EVENT_PUBLICATIONS, b"", record_id)
+    unanswered = {} if row is None else dict(row.unanswered)
+    if row is None or (name := unanswered.pop(number, None)) is None:
+        return
+    receipt = msgspec.json.decode(row.receipt, type=events.Receipt)
+    if response.notification != completion(number, None, None):
+        receipt.handlers.pop(name, None)
+    row = replace(row, receipt=msgspec.json.encode(receipt).decode(), unanswered=tuple(unanswered.items()))
+    context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, row)
+    if not unanswered:
+        _answer_publisher(context, row)
+
+
+def _answer_publisher(context: ApplyContext, row: Publication) -> None:
+    if row.publisher is not None:
+        caller, number, incarnation = row.publisher
+        sink = c.ResponseSink(caller, number, MessageType.PUBLISH_EVENT_COMPLETION, incarnation)
+        context.respond(sink, row.receipt.encode(), None)
 
 
 def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: Publication) -> None:
@@ -87,8 +124,22 @@ def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: 
     elif command.token and command.token == earlier.token:
         _answer(context, command, earlier.receipt)
     else:
+        _repeat_for_reruns(context, command.id, earlier.position)
         receipt = replace(msgspec.json.decode(earlier.receipt, type=events.Receipt), previously_accepted=True)
         _answer(context, command, msgspec.json.encode(receipt).decode())
+
+
+def _repeat_for_reruns(context: ApplyContext, topic_id: bytes, position: int) -> None:
+    """Offer an event that is published again to the runs that have replaced failed ones since the first time."""
+    event = context.storage.get(t.EVENTS_KEPT, topic_id, position_key(position))
+    if event is None:
+        return
+    event = replace(event, repeated=(context.now_ms, context.index))
+    context.storage.put(t.EVENTS_KEPT, topic_id, position_key(position), event)
+    for _, wait in list(context.storage.scan(t.EVENT_WAITS, topic_id)):
+        if _is_early(wait, position, event) and (found := _next_event(context, wait)) is not None:
+            _delete_wait(context, wait)
+            _deliver(context, wait, *found)
 
 
 def _answer(context: ApplyContext, command: c.PublishEvent, receipt: str) -> None:
@@ -97,14 +148,14 @@ def _answer(context: ApplyContext, command: c.PublishEvent, receipt: str) -> Non
         context.respond(command.sink, receipt.encode(), None)
 
 
-def _call_subscriber(
-    context: ApplyContext, command: c.PublishEvent, position: int, subscriber: c.Subscriber
-) -> tuple[str, str]:
+def _call_subscriber(context: ApplyContext, command: c.PublishEvent, position: int, number: int) -> tuple[str, str]:
     """Send a subscriber's call, and return its handler's name and its id.
 
     The id follows from the event's, so an event that is published again after a restore leads to the same references.
     """
+    subscriber = command.subscribers[number]
     target = subscriber.target
+    sink = c.ResponseSink(publication_id(command.id, command.event_id), number, SUBSCRIBER_CALLED)
     key = None if target.type is c.HandlerType.WORKFLOW_RUN else f"event-{command.event_id.hex()}"
     named = [
         pb.Header(key=events.EVENT_HEADER, value=local_name(command.name)),
@@ -124,6 +175,7 @@ def _call_subscriber(
         journal_retention_ms=subscriber.journal_retention_ms,
         flow=subscriber.flow,
         caller=command.caller,
+        sink=sink if _may_not_start(subscriber) else None,
     )
     context.send(c.RefuseCall(invoke.id, invoke, c.Failure(400, subscriber.refusal)) if subscriber.refusal else invoke)
     return subscriber.name, encode_invocation_id(invoke.id)
@@ -178,7 +230,9 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
     if len(command.id) != TOPIC_ID_BYTES or len(command.receiver) != RECEIVER_BYTES or not is_well_formed(command.sink):
         return
     # A message can't arrive before it was sent, so the difference is the least by which this clock is behind.
-    wait = replace(command, since_ms=command.since_ms - max(command.sent_ms - context.now_ms, 0))
+    behind_ms, (rerun_ms, rerun_index) = max(command.sent_ms - context.now_ms, 0), command.rerun_since
+    rerun_since = max(rerun_ms - behind_ms, 0), rerun_index
+    wait = replace(command, since_ms=command.since_ms - behind_ms, rerun_since=rerun_since)
     if (known := context.storage.get(t.EVENT_WAITS, wait.id, _sub(wait))) is not None:  # As after a recovery.
         _delete_wait(context, known)
     topic = _topic(context, wait.id)
@@ -239,8 +293,19 @@ def _keep_for_receiver(context: ApplyContext, command: c.WithdrawWait, cursor: C
     return position
 
 
+def _is_early(wait: c.AwaitEvent, position: int, event: KeptEvent) -> bool:
+    """Return whether the wait's run has replaced a failed one since the event was first published."""
+    return (position >> POSITION_TIME_SHIFT, event.index) < wait.rerun_since
+
+
+def _published_at(wait: c.AwaitEvent, position: int, event: KeptEvent) -> tuple[int, int]:
+    """Return the time and index of the event, as the wait sees them."""
+    is_repeated = _is_early(wait, position, event) and event.repeated >= wait.rerun_since
+    return event.repeated if is_repeated else (position >> POSITION_TIME_SHIFT, event.index)
+
+
 def _matches(wait: c.AwaitEvent, position: int, event: KeptEvent) -> bool:
-    is_new = (position >> POSITION_TIME_SHIFT, event.index) >= (wait.since_ms, wait.since_index)
+    is_new = _published_at(wait, position, event) >= (wait.since_ms, wait.since_index)
     return is_new and position > wait.after and event.audience.includes(wait.service, wait.is_private)
 
 
@@ -251,12 +316,19 @@ def _next_event(context: ApplyContext, wait: c.AwaitEvent) -> tuple[int, KeptEve
         event = _event_at(context, wait, position)
         if event is not None and event.expires_ms > context.now_ms and _matches(wait, position, event):
             return position, event
-    for position, event in _kept(
-        context, wait.id, max(cursor.position + 1, wait.after + 1, position_at(wait.since_ms))
-    ):
-        if event.expires_ms > context.now_ms and _matches(wait, position, event):
-            return position, event
-    return None
+    received = set(cursor.early)
+
+    def is_available(kept: tuple[int, KeptEvent]) -> bool:
+        return kept[1].expires_ms > context.now_ms and kept[0] not in received and _matches(wait, *kept)
+
+    first = max(cursor.position + 1, wait.after + 1, position_at(wait.since_ms))
+    found = list(islice(filter(is_available, _kept(context, wait.id, first)), 1))
+    if any(wait.rerun_since):
+        early = takewhile(lambda kept: _is_early(wait, *kept), _kept(context, wait.id, 0))
+        repeated = [kept for kept in early if kept[1].repeated >= wait.rerun_since and is_available(kept)]
+        if not (found and _is_early(wait, *found[0])):  # The cursor must not pass one that `since` asks for.
+            found += repeated
+    return min(found, key=lambda kept: _published_at(wait, *kept), default=None)
 
 
 def _taken_by(context: ApplyContext, wait: c.AwaitEvent) -> KeptEvent | None:
@@ -295,7 +367,8 @@ def _deliver(context: ApplyContext, wait: c.AwaitEvent, position: int, event: Ke
     taken = cursor.taken if cursor.taker == taker else ()
     advanced = replace(
         cursor,
-        position=cursor.position if position in cursor.returned else position,
+        position=cursor.position if position in cursor.returned else max(position, cursor.position),
+        early=tuple(sorted({*cursor.early, position})) if _is_early(wait, position, event) else cursor.early,
         returned=tuple(each for each in cursor.returned if each != position),
         taker=taker,
         taken=(*taken, (wait.sink.completion_id, position))[-events.OWN_WAITS_MAX :],
@@ -334,6 +407,8 @@ def on_timer(context: ApplyContext, kind: TimerKind, timer_id: bytes, extra: int
     elif kind is TimerKind.EXPIRE_EVENT_RECORD:
         context.storage.delete(t.EVENT_CURSORS, b"", timer_id)
         context.storage.delete_group(t.EVENTS_KEPT, timer_id)
+        if (row := context.storage.get(t.EVENT_PUBLICATIONS, b"", timer_id)) is not None and row.unanswered:
+            _answer_publisher(context, row)  # An answer was lost in a recovery.
         context.storage.delete(t.EVENT_PUBLICATIONS, b"", timer_id)
     else:
         wait = context.storage.get(t.EVENT_WAITS, topic_id, timer_id[TOPIC_ID_BYTES:] + t.number_key(extra))

@@ -101,6 +101,7 @@ def _wait(context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandM
         cancels=message.cancels,
         cancelled_ms=0 if _has_unseen_cancellation(context, row, message) else row.cancelled_ms,
         unwatched_ms=max(began_ms - first.appended_ms, 0),
+        rerun_since=_origin(context, row, topic) if row.rerun_index and not message.cancels else (0, 0),
     )
 
 
@@ -123,14 +124,18 @@ def _has_unseen_cancellation(context: ApplyContext, row: Invocation, message: pb
     return any(each.signal_id == SIGNAL_CANCEL for each in signals)
 
 
+def _origin(context: ApplyContext, row: Invocation, topic: bytes) -> tuple[int, int]:
+    """Return the time and index at which the run began. Its index means nothing in another partition."""
+    is_local = partition_of_id(topic, context.partitions) == context.partition
+    return row.events_since.ms, row.events_since.index * is_local
+
+
 def _since(
     context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, topic: bytes
 ) -> tuple[int, int]:
     """Return the time from which events count for a wait, and the log index that decides within that millisecond."""
     origin, is_local = row.events_since, partition_of_id(topic, context.partitions) == context.partition
-    since = (
-        (t.clamp_time(message.since_ms), 0) if message.HasField("since_ms") else (origin.ms, origin.index * is_local)
-    )
+    since = (t.clamp_time(message.since_ms), 0) if message.HasField("since_ms") else _origin(context, row, topic)
     if not message.cancels and not message.HasField("since_ms"):
         return max(since, (origin.renewed[0], origin.renewed[1] * is_local))
     if message.cancels and (spent_ms := max(row.cancelled_ms, origin.spent_ms)):  # No event cancels it twice.

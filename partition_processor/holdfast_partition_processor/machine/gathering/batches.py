@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.flow_rules import oversized_item
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.failure_handler import METADATA_ENTRIES_MAX, TEXT_CHARACTERS_MAX
+from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.gathering import BatchItem, Member, Stamp, Verdict
@@ -25,7 +26,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.framing import HEADER_BYTES
 from holdfast_proto.gathering import Item, ItemFailure, pack, unpack_items, unpack_results
-from holdfast_proto.identifiers import SCHEDULE_HEADER
+from holdfast_proto.identifiers import SCHEDULE_HEADER, seed_of
 
 NO_VALID_ITEM = c.Failure(400, "the handler can't take the items of this batch; see the errors of their own calls")
 _NO_RESULTS = c.Failure(500, "the run of the batch did not return one result for each item")
@@ -76,7 +77,7 @@ def close(context: ApplyContext, row: Gathering) -> Gathering:
             c.Invoke(
                 id=run,
                 target=latest.target,
-                input=_input([_parsed(item.input) for item in items]),
+                input=_input(items),
                 by=c.InvokedBy.SERVICE,
                 by_id=items[0].member.id,
                 journal_retention_ms=latest.journal_retention_ms,
@@ -118,15 +119,22 @@ def _run_id(context: ApplyContext, gathering: bytes, items: list[BatchItem]) -> 
             return run
 
 
-def _input(entries: list[pb.InputCommandMessage]) -> bytes:
+def _input(batch: list[BatchItem]) -> bytes:
     """Return the run's input. It has only the headers on which all items agree, since one may name a tenant."""
+    entries = [_parsed(item.input) for item in batch]
     pairs = [{(header.key, header.value) for header in entry.headers} for entry in entries]
     common = pairs[0].intersection(*pairs[1:])
     headers = [header for header in entries[0].headers if (header.key, header.value) in common]
     items = [
-        Item(entry.value.content, any(header.key in _WANTS_CODEC for header in entry.headers)) for entry in entries
+        Item(entry.value.content, any(header.key in _WANTS_CODEC for header in entry.headers), _seed(item))
+        for item, entry in zip(batch, entries, strict=True)
     ]
     return pb.InputCommandMessage(headers=headers, value=pb.Value(content=pack(items))).SerializeToString()
+
+
+def _seed(item: BatchItem) -> int:
+    """Return the random seed that the item's call would have if it ran alone."""
+    return item.call_seed if item.call_seed > FIRST_RUN else seed_of(item.member.id)
 
 
 def leave_out(context: ApplyContext, run: bytes, positions: Collection[int]) -> bytes | None:

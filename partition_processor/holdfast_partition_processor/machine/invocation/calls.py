@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
+from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.invocation import (
     access,
     failure_handler,
@@ -30,6 +31,7 @@ from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
@@ -74,6 +76,10 @@ def _create(context: ApplyContext, command: c.Invoke) -> None:
     """Handle a call whose id is free."""
     if command.sink is not None and _waits_for_itself(context, command.target, command.sink.caller):
         context.respond(command.sink, None, locks.self_deadlock(command.target))
+    elif command.sink is not None and command.sink.notification == SUBSCRIBER_CALLED:
+        lifecycle.create(context, replace(command, sink=None))
+        context.respond(command.sink, None, None)
+        context.reply(command.request, _ACCEPTED)
     elif command.target.type is _UPDATE:
         context.reply(command.request, _ACCEPTED)  # It may end at once, and its caller must be waiting by then.
         workflow_updates.accept(context, command)
@@ -241,6 +247,9 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
     sink = command.sink
     if sink.notification == RUN_ENDED:
         schedules.run_ended(context, command)
+        return
+    if sink.notification == SUBSCRIBER_CALLED:
+        topics.apply_subscriber_called(context, command)
         return
     update = load(context, sink.caller)
     if update is None or not is_well_formed(sink):

@@ -34,6 +34,7 @@ from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, callee_f
 from holdfast_partition_processor.model.invocation import Invocation, Reset
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.identifiers import renewed_seed, seed_of
 
 FIRST_RUN = 1
 LOCAL_CALLS_MAX = 8
@@ -165,8 +166,10 @@ def after_checkpoint(context: ApplyContext, row: Invocation) -> Invocation:
     """Return the row with new seeds, so that the handler does not repeat the references that it has generated."""
     if context.format < STABLE_REFERENCES_FORMAT:
         return replace(row, random_seed=_seed(row.id, context.index))
+    renewal = max((number for number, point in enumerate(reset_points(row), 1) if point.renews), default=0)
+    names = renewed_seed(row.name_seed or row.random_seed or seed_of(row.id), renewal)
     seed = _seed(row.id + b"seed", row.call_seed) if row.call_seed else _seed(row.id + b"index", row.incarnation)
-    return replace(row, call_seed=seed, random_seed=seed, calls=0)
+    return replace(row, call_seed=seed, random_seed=seed, calls=0).with_extras(name_seed=names)
 
 
 def next_fresh_id(

@@ -20,7 +20,7 @@ from holdfast_partition_processor.machine.invocation import failure_handler, lif
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.limits import holds, recorded_holds
-from holdfast_partition_processor.machine.reset import batched_work, kept_updates, stale_messages
+from holdfast_partition_processor.machine.reset import gathered_work, kept_updates, stale_messages
 from holdfast_partition_processor.machine.reset.aftermath import Aftermath
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed, undoes_before
@@ -123,7 +123,7 @@ def plan_reset(
     if row.has_failed_its_caller and not with_caller:
         caller = encode_invocation_id(row.by_id)
         doubts.append(f"its caller {caller} has got its failure, and may have undone work; a reset of that resets both")
-    doubts += batched_work.doubts(row)
+    doubts += gathered_work.doubts(row)
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
     may_be_undone = bool(aftermath.cleanup) or aftermath.failure_handler is not None
@@ -157,7 +157,7 @@ def _check_row(row: Invocation) -> None:
         raise ResetRefused(Outcome.CONFLICT, "it is an update, which has no steps of its own; send it again")
     if row.status not in (Status.COMPLETED, Status.PAUSED):
         raise ResetRefused(Outcome.UNDER_WAY if row.has_started else Outcome.NOT_STARTED)
-    if problem := batched_work.refusal(row):
+    if problem := gathered_work.refusal(row):
         raise ResetRefused(Outcome.CONFLICT, problem)
     if row.journal_purged:
         raise ResetRefused(Outcome.GONE)

@@ -235,6 +235,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         replaced_run=row.replaced_run,
         updates=row.updates,
         rerun_index=row.rerun_index,
+        name_seed=row.name_seed,
     )
     return references.after_reset(row, new)
 

@@ -34,13 +34,13 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.commands import attach, call, sleep, take_signal_as_sent
 from holdfast_partition_processor.machine.journal.notification import completion_key, signal_key
 from holdfast_partition_processor.machine.limits import recorded_holds
-from holdfast_partition_processor.machine.reset import batched_work
+from holdfast_partition_processor.machine.reset import gathered_work
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
-from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.invocation import Extras, Invocation, Status
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import Frame, Storage
 from holdfast_proto import protocol_pb2 as pb
@@ -98,8 +98,8 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
         return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
     if row.target.type in _WORKFLOW:
         return Outcome.INVALID, WORKFLOW_REFUSED
-    if row.flow is not None and row.flow.is_batch:
-        return Outcome.INVALID, batched_work.RESTART_REFUSED
+    if problem := gathered_work.restart_refusal(row):
+        return Outcome.INVALID, problem
     if row.journal_purged:
         return Outcome.GONE, ""
     last = (row.output_index or row.journal_length) - 1
@@ -154,6 +154,7 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
             attributes=row.attributes,
             awakeables=row.awakeables if command.keep_through else 0,
             flow=None if row.flow is None else replace(row.flow, held=(), expires_ms=0),
+            extras=Extras(name_seed=row.name_seed) if row.name_seed and command.keep_through else None,
         ),
     )
     new = load(context, command.new_id)

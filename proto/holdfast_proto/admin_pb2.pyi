@@ -1450,6 +1450,7 @@ class GetInvocationRequest(_message.Message):
     JOURNAL_FROM_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
+    WHOLE_OUTPUT_FIELD_NUMBER: _builtins.int
     LOGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     journal_from: _builtins.int
@@ -1458,6 +1459,8 @@ class GetInvocationRequest(_message.Message):
     """The number of journal entries. The default and maximum is 1,000."""
     whole: _builtins.bool
     """Include the bodies of large entries, one per response if necessary."""
+    whole_output: _builtins.bool
+    """Include the output even if it is large."""
     logs: _builtins.bool
     """Include the logs of its handler and steps."""
     def __init__(
@@ -1467,11 +1470,12 @@ class GetInvocationRequest(_message.Message):
         journal_from: _builtins.int = ...,
         page_size: _builtins.int = ...,
         whole: _builtins.bool = ...,
+        whole_output: _builtins.bool = ...,
         logs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "journal_from", b"journal_from", "logs", b"logs", "page_size", b"page_size", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "journal_from", b"journal_from", "logs", b"logs", "page_size", b"page_size", "whole", b"whole", "whole_output", b"whole_output"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1683,20 +1687,32 @@ class Awaited(_message.Message):
     AWAKEABLE_ID_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
+    QUESTION_FIELD_NUMBER: _builtins.int
+    ANSWER_SCHEMA_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     awakeable_id: _builtins.str
     signal: _builtins.str
     """The signal's name or number."""
     since_ms: _builtins.int
+    question: _builtins.str
+    """The text, if the awakeable is a question of ctx.ask that the node can read."""
+    answer_schema: _builtins.str
+    """The JSON schema of its answer."""
+    expires_at_ms: _builtins.int
+    """When the question times out; 0 if it never does."""
     def __init__(
         self,
         *,
         awakeable_id: _builtins.str = ...,
         signal: _builtins.str = ...,
         since_ms: _builtins.int = ...,
+        question: _builtins.str = ...,
+        answer_schema: _builtins.str = ...,
+        expires_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeable_id", b"awakeable_id", "signal", b"signal", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer_schema", b"answer_schema", "awakeable_id", b"awakeable_id", "expires_at_ms", b"expires_at_ms", "question", b"question", "signal", b"signal", "since_ms", b"since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4026,6 +4042,48 @@ class SetLimitRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_version) -> _WhichOneofReturnType__expected_version | None: ...
 
 Global___SetLimitRequest: _TypeAlias = SetLimitRequest  # noqa: Y015
+
+@_typing.final
+class ServicePauseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServicePauseRequest: _TypeAlias = ServicePauseRequest  # noqa: Y015
+
+@_typing.final
+class ServicePauseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False if the service was in that state already."""
+    def __init__(
+        self,
+        *,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServicePauseResponse: _TypeAlias = ServicePauseResponse  # noqa: Y015
 
 @_typing.final
 class SetLimitResponse(_message.Message):

@@ -279,6 +279,16 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.SetLimitRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.SetLimitResponse.FromString,
                 _registered_method=True)
+        self.PauseService = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/PauseService',
+                request_serializer=holdfast__proto_dot_admin__pb2.ServicePauseRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ServicePauseResponse.FromString,
+                _registered_method=True)
+        self.ResumeService = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ResumeService',
+                request_serializer=holdfast__proto_dot_admin__pb2.ServicePauseRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ServicePauseResponse.FromString,
+                _registered_method=True)
         self.Query = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/Query',
                 request_serializer=holdfast__proto_dot_admin__pb2.QueryRequest.SerializeToString,
@@ -685,6 +695,20 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PauseService(self, request, context):
+        """Start no more attempts of a service, by a rule of 0 at once for its limit. Its calls are accepted, and wait.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResumeService(self, request, context):
+        """Remove that rule, and restore the one that it has replaced.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Query(self, request, context):
         """Runs one SELECT over the tables of all partitions; docs/sql.md lists them.
         """
@@ -1038,6 +1062,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SetLimit,
                     request_deserializer=holdfast__proto_dot_admin__pb2.SetLimitRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.SetLimitResponse.SerializeToString,
+            ),
+            'PauseService': grpc.unary_unary_rpc_method_handler(
+                    servicer.PauseService,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ServicePauseRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ServicePauseResponse.SerializeToString,
+            ),
+            'ResumeService': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeService,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ServicePauseRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ServicePauseResponse.SerializeToString,
             ),
             'Query': grpc.unary_unary_rpc_method_handler(
                     servicer.Query,
@@ -2438,6 +2472,60 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/SetLimit',
             holdfast__proto_dot_admin__pb2.SetLimitRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.SetLimitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PauseService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/PauseService',
+            holdfast__proto_dot_admin__pb2.ServicePauseRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ServicePauseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ResumeService',
+            holdfast__proto_dot_admin__pb2.ServicePauseRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ServicePauseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -118,6 +118,10 @@ class AdminStub:
     """Stops expecting reports on a source whose process has been shut down permanently."""
     SetLimit: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]
     """Sets the concurrency and rate of a limit, or of all limits whose names match a pattern. Overrides the code."""
+    PauseService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServicePauseRequest, _admin_pb2.ServicePauseResponse]
+    """Start no more attempts of a service, by a rule of 0 at once for its limit. Its calls are accepted, and wait."""
+    ResumeService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServicePauseRequest, _admin_pb2.ServicePauseResponse]
+    """Remove that rule, and restore the one that it has replaced."""
     Query: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]
     """Runs one SELECT over the tables of all partitions; docs/sql.md lists them."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.StatusResponse]
@@ -238,6 +242,10 @@ class AdminAsyncStub(AdminStub):
     """Stops expecting reports on a source whose process has been shut down permanently."""
     SetLimit: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetLimitRequest, _admin_pb2.SetLimitResponse]  # type: ignore[assignment]
     """Sets the concurrency and rate of a limit, or of all limits whose names match a pattern. Overrides the code."""
+    PauseService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServicePauseRequest, _admin_pb2.ServicePauseResponse]  # type: ignore[assignment]
+    """Start no more attempts of a service, by a rule of 0 at once for its limit. Its calls are accepted, and wait."""
+    ResumeService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServicePauseRequest, _admin_pb2.ServicePauseResponse]  # type: ignore[assignment]
+    """Remove that rule, and restore the one that it has replaced."""
     Query: _aio.UnaryUnaryMultiCallable[_admin_pb2.QueryRequest, _admin_pb2.QueryResponse]  # type: ignore[assignment]
     """Runs one SELECT over the tables of all partitions; docs/sql.md lists them."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.StatusResponse]  # type: ignore[assignment]
@@ -649,6 +657,22 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SetLimitResponse, _abc.Awaitable[_admin_pb2.SetLimitResponse]]:
         """Sets the concurrency and rate of a limit, or of all limits whose names match a pattern. Overrides the code."""
+
+    @_abc_1.abstractmethod
+    def PauseService(
+        self,
+        request: _admin_pb2.ServicePauseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ServicePauseResponse, _abc.Awaitable[_admin_pb2.ServicePauseResponse]]:
+        """Start no more attempts of a service, by a rule of 0 at once for its limit. Its calls are accepted, and wait."""
+
+    @_abc_1.abstractmethod
+    def ResumeService(
+        self,
+        request: _admin_pb2.ServicePauseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ServicePauseResponse, _abc.Awaitable[_admin_pb2.ServicePauseResponse]]:
+        """Remove that rule, and restore the one that it has replaced."""
 
     @_abc_1.abstractmethod
     def Query(

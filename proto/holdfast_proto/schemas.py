@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
 
@@ -51,23 +51,29 @@ def has_shape(text: str, body: bytes) -> bool:
         return False
 
 
-def misfit_of(text: str, body: bytes) -> str | None:
+Check = Callable[[Any, Any], str | None]
+"""Takes a part of a schema and its value, and returns what is wrong with the value, such as "must be at least 1"."""
+
+
+def misfit_of(text: str, body: bytes, check: Check | None = None) -> str | None:
     """Describe a JSON type or a missing member by which a body breaks a schema. Return None if there is none, or if
-    either can't be read."""
+    either can't be read. ``check`` adds further constraints, and may give up by raising ValueError."""
     try:
         schema = json.loads(text)
-        return _misfit(schema, json.loads(body), schema.get("$defs", {}), "$")
+        return _misfit(schema, json.loads(body), schema.get("$defs", {}), "$", check)
     except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
         return None
 
 
-def _misfit(schema: Any, value: Any, definitions: Any, path: str) -> str | None:
+def _misfit(schema: Any, value: Any, definitions: Any, path: str, check: Check | None = None) -> str | None:
     if schema.__class__ is bool:
         return None if schema else f"{path} is not allowed"
+    if check is not None and (problem := check(schema, value)):
+        return f"{path} {problem}"
     if "$ref" in schema:
-        return _misfit(definitions.get(schema["$ref"].rpartition("/")[2], True), value, definitions, path)
+        return _misfit(definitions.get(schema["$ref"].rpartition("/")[2], True), value, definitions, path, check)
     if choices := schema.get("anyOf") or schema.get("oneOf"):
-        fits_none = all(_misfit(each, value, definitions, path) for each in choices)
+        fits_none = all(_misfit(each, value, definitions, path, check) for each in choices)
         return f"{path} has none of the allowed types" if fits_none else None
     declared: Any = schema.get("type", list(_CLASSES))
     names: list[str] = [declared] if declared.__class__ is str else declared
@@ -78,12 +84,15 @@ def _misfit(schema: Any, value: Any, definitions: Any, path: str) -> str | None:
     parts: Iterable[tuple[Any, Any, str]] = ()
     if value.__class__ is list and "prefixItems" not in schema:
         parts = ((schema.get("items", True), each, f"{path}[{index}]") for index, each in enumerate(value))
+    elif value.__class__ is list and check is not None:
+        pairs = enumerate(zip(schema["prefixItems"], value, strict=False))
+        parts = ((part, each, f"{path}[{index}]") for index, (part, each) in pairs)
     elif value.__class__ is dict:
         if missing := [name for name in schema.get("required", ()) if name not in value]:
             return f"{path}.{missing[0]} is missing"
         members, others = schema.get("properties", {}), schema.get("additionalProperties", True)
         parts = ((members.get(name, others), each, f"{path}.{name:.80}") for name, each in value.items())
-    return next(filter(None, (_misfit(part, each, definitions, where) for part, each, where in parts)), None)
+    return next(filter(None, (_misfit(part, each, definitions, where, check) for part, each, where in parts)), None)
 
 
 @lru_cache(maxsize=4_096)

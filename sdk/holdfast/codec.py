@@ -23,8 +23,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from holdfast._values.wire import CODEC_MARK, format_error
+from holdfast._values.wire import format_error
 from holdfast_proto.events import CODED_HEADER as CODED_HEADER
+from holdfast_proto.framing import CODEC_MARK
 
 MARK = CODEC_MARK
 

@@ -27,6 +27,7 @@ import msgspec.inspect
 
 from holdfast._values.changes import check_for, rebuilds_with_code
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
+from holdfast._values.pydantic_aliases import has_aliases
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde, dump_model, is_pydantic, validate_model
 from holdfast._values.sets import sort_sets
 from holdfast.errors import InvalidValue
@@ -220,6 +221,17 @@ def schema_of(serde: Serde[Any], *, of_output: bool = False) -> dict[str, Any]:
         schema_function = getattr(serde, "output_schema", schema_function)
     schema = schema_function() if schema_function is not None else None
     return hoist_definitions(schema) if schema else {}
+
+
+def has_exact_names(serde: Serde[Any]) -> bool:
+    """Return whether the serde is known to read members only under the names in its JSON schema."""
+    if isinstance(serde, PydanticSerde | AdapterSerde):
+        return not has_aliases(serde.type_hint)
+    if not isinstance(serde, JsonSerde):
+        return False
+    parts = _nested_types(msgspec.inspect.type_info(serde.type_hint), set())
+    classes = [part.cls for part in parts if isinstance(part, msgspec.inspect.CustomType)]
+    return not any(is_pydantic(each) and has_aliases(each) for each in classes)
 
 
 def _choose(type_hint: Any) -> Serde[Any]:

@@ -21,7 +21,7 @@ TOKENS = {
 }
 OF_SERVICES = {
     *("Pause", "Cancel…", "Kill…", "Signal…", "Resolve or reject…", "Call", "Send", "Remove…"),
-    *("Add a rule…", "Edit…", "Reset…", "Create…", "Run now", "Backfill…", "Delete…"),
+    *("Add a rule…", "Edit…", "Reset…", "Create…", "Run now", "Backfill…", "Delete…", "Pause the service…"),
 }
 OF_CLUSTER = {"Register…", "Move…", "Maintain…"}
 OF_ADMINS = {"Override…", "Set a value…", "Clear all…", "Add a node…", "Replication…", "Pause…", "Drain…"}

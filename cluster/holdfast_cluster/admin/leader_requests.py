@@ -7,6 +7,7 @@ applied twice: in that case the error states that it may have been applied.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import grpc
 
@@ -48,9 +49,10 @@ class EarlierRelease(admin_error.Refused):
 class NoLeader(Unavailable):
     """A partition has no leader, because no majority of its replicas is connected."""
 
-    def __init__(self, partition: int) -> None:
+    def __init__(self, partition: int, lost: Sequence[str] = ()) -> None:
+        which = f", and {', '.join(lost)} can't be reached" if lost else ""
         super().__init__(
-            f"partition {partition} has no leader: a majority of its replicas must be connected; "
+            f"partition {partition} has no leader: a majority of its replicas must be connected{which}; "
             "see `holdfast cluster status`"
         )
 
@@ -70,13 +72,15 @@ async def at_leader(
     request: bytes,
     *,
     repeatable: bool = True,
+    waits_for_majority: bool = True,
     seconds_max: float = SECONDS_MAX,
 ) -> bytes:
     """Run a method on a partition's leader and return the serialized response. Raises AdminError.
 
     ``repeatable`` means that the method is idempotent, so it may be sent to the next leader if its outcome is unknown.
+    Without ``waits_for_majority``, the request waits for an election, but not for lost nodes to return.
     """
-    pending = _LeaderRequest(router, repeatable)
+    pending = _LeaderRequest(router, repeatable, waits_for_majority)
     pending.partition, pending.question = partition, Administer(method, request)
     try:
         async with asyncio.timeout(seconds_max):
@@ -84,7 +88,7 @@ async def at_leader(
             answer = await pending.answer
     except TimeoutError:
         if not router.is_led(partition):
-            raise NoLeader(partition) from None
+            raise NoLeader(partition, router.lost_majority(partition)) from None
         raise Unavailable(f"the leader of partition {partition} did not answer within {seconds_max:g} s") from None
     finally:
         pending.withdraw()
@@ -99,15 +103,22 @@ async def at_leader(
 class _LeaderRequest(Request):
     """A routed admin request whose response is set on the future ``answer``."""
 
-    def __init__(self, router: Router, repeatable: bool) -> None:
+    def __init__(self, router: Router, repeatable: bool, waits_for_majority: bool) -> None:
         super().__init__()
         self.answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._router = router
         self._repeatable = repeatable
+        self._waits_for_majority = waits_for_majority
 
     def answered(self, answer: Answer) -> None:
         if not self.answer.done():
             self.answer.set_result(answer)
+
+    def on_leader_overdue(self, maybe_accepted: bool) -> None:
+        if self._waits_for_majority or self.answer.done():
+            return
+        if lost := self._router.lost_majority(self.partition):
+            self.answer.set_exception(NoLeader(self.partition, lost))
 
     def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if self.answer.done():

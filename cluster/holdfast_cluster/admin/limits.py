@@ -12,14 +12,21 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit, check_pattern, format_rate
+from holdfast_partition_processor.catalog.flow_rules import (
+    BadFlow,
+    DeclaredLimit,
+    FlowRules,
+    check_pattern,
+    format_rate,
+)
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetLimitRule
-from holdfast_partition_processor.model.flow import LimitRule
+from holdfast_partition_processor.model.flow import Limit, LimitRule
 from holdfast_proto import admin_pb2 as pb
 
 DESCRIPTION_CHARACTERS_MAX = 1_000
+PAUSE_DESCRIPTION = "the service is paused"
 
 
 async def set_limit(
@@ -53,6 +60,46 @@ async def set_limit(
     return pb.SetLimitResponse(
         rule=rule_message(given.pattern, replace(rule, modified_ms=stored.modified_ms), version + 1)
     )
+
+
+async def pause_service(
+    partition: PartitionProcessor, flows: FlowRules, request: pb.ServicePauseRequest
+) -> pb.ServicePauseResponse:
+    """Stop the limit that is named after a service, and remember its rule. Raises AdminError."""
+    rule = flows.rules.get(request.service)
+    if rule is not None and _is_pause(rule):
+        return pb.ServicePauseResponse(changed=False)
+    # The rate is kept, so that its window still counts after a short pause.
+    limit = Limit(at_once=0) if rule is None or rule.disabled else replace(rule.limit, at_once=0)
+    return await _replace_rule(partition, request, rule, LimitRule(limit, PAUSE_DESCRIPTION, before_pause=rule))
+
+
+async def resume_service(
+    partition: PartitionProcessor, flows: FlowRules, request: pb.ServicePauseRequest
+) -> pb.ServicePauseResponse:
+    """Undo `pause_service`, or a rule of the same effect. Raises AdminError."""
+    rule = flows.rules.get(request.service)
+    if rule is None or not _is_pause(rule):
+        if flows.book.use(request.service).limit.at_once == 0:
+            raise Refused("the service is stopped by its code or by a rule for a pattern; see `holdfast limits list`")
+        return pb.ServicePauseResponse(changed=False)
+    rate_only = LimitRule(replace(rule.limit, at_once=None)) if rule.limit.has_rate else None
+    return await _replace_rule(partition, request, rule, rule.before_pause or rate_only)
+
+
+def _is_pause(rule: LimitRule) -> bool:
+    return rule.limit.at_once == 0 and not rule.disabled
+
+
+async def _replace_rule(
+    partition: PartitionProcessor, request: pb.ServicePauseRequest, old: LimitRule | None, new: LimitRule | None
+) -> pb.ServicePauseResponse:
+    if not request.dry_run:
+        expected = 0 if old is None else old.version
+        reply = await submit_command(partition, lambda number: SetLimitRule(request.service, new, number, expected))
+        if reply.outcome is Outcome.CONFLICT:
+            raise Refused("the service's rule was changed at the same time; try again")
+    return pb.ServicePauseResponse(changed=True)
 
 
 def _parse_rule(given: pb.LimitRule) -> LimitRule:

@@ -25,6 +25,7 @@ from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
 from holdfast_cluster.admin.cluster.findings import backup_findings, trouble_findings, unresponsive_findings
+from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE, ClusterHistory, cluster_history
 from holdfast_cluster.admin.cluster.membership import (
     TROUBLES_OF_NODE,
     ClusterAdmin,
@@ -64,8 +65,8 @@ from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocati
 from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
 from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, JobRpcs
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
-from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.node_requests import ask_other_nodes, check_started
+from holdfast_cluster.admin.limits import pause_service, resume_service, set_limit
+from holdfast_cluster.admin.node_requests import check_started
 from holdfast_cluster.admin.operations import (
     Audit,
     Operation,
@@ -87,7 +88,6 @@ from holdfast_cluster.admin.waits.rpcs import WaitRpcs
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.attention import BLOCKAGES
-from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.security.caller import ANYONE, Caller
@@ -103,11 +103,10 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_proto.namespaces import NAMESPACE_HEADER, local_name
+from holdfast_proto.namespaces import NAMESPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
-HISTORY_OF_NODE = "HistoryOfNode"
 STEER_BATCH = "SteerTogether"
 REMOTE_CHANGE_SECONDS = 3.0
 """How often the change mark advances on a node that does not host every partition."""
@@ -161,6 +160,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
         node.attention.blockages = self.blockages.troubles
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
+        node.router.lost_majority = self.cluster.lost_majority
         self._new_id = IdGenerator(_now_ms)
         self.audit_table = AuditTable(node, _now_ms, config.audit.retention_ms, config.audit.records_max)
         self.audit = AuditLog(self.audit_table)
@@ -387,6 +387,32 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             self._node.processors[CATALOG_PARTITION], lambda: self._node.catalog.flows.rules, request
         )
 
+    @operation(
+        OPERATE,
+        restriction=restrictions.named_service,
+        leader_of=catalog_partition,
+        rest="POST /services/{service}/pause",
+    )
+    async def PauseService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
+        """Start no more attempts of a service. Its calls are accepted, and wait."""
+        self._node.deployment_admin.service(request.service)
+        response = await pause_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
+        await self._node.spread_catalog()
+        return response
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.named_service,
+        leader_of=catalog_partition,
+        rest="POST /services/{service}/resume",
+    )
+    async def ResumeService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
+        """Let a paused service run again, under the limits that it had before."""
+        self._node.deployment_admin.service(request.service)
+        response = await resume_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
+        await self._node.spread_catalog()
+        return response
+
     # ------------------------------------------------------------ schedules
 
     @operation(
@@ -579,6 +605,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             operation.name,
             request.SerializeToString(),
             repeatable=operation.idempotent,
+            waits_for_majority=operation.audit is not Audit.NONE,
             seconds_max=SECONDS_MAX,
         )
         return operation.response_type.FromString(response)
@@ -617,16 +644,8 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
 
     # ------------------------------------------------------------ queries of the web UI, and helpers
 
-    async def history(self, minutes: int, caller: Caller) -> tuple[int, list[Point], dict[str, Point]]:
-        """Return the merged invocation history of all nodes; see `merged`. Raises InvalidRequest."""
-        if minutes not in RINGS:
-            raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
-        responses = await ask_other_nodes(
-            self._node, self._node.maintenance.others, HISTORY_OF_NODE, str(minutes).encode()
-        )
-        encoded = [self._node.history.encoded(minutes), *(each for each in responses.values() if each is not None)]
-        step, points, handlers = merged(minutes, encoded, time.time(), caller.covers)
-        return step, points, {local_name(name): total for name, total in handlers.items()}
+    async def history(self, minutes: int, caller: Caller) -> ClusterHistory:
+        return await cluster_history(self._node, self._node.maintenance.others, minutes, caller)
 
     async def _serve_history(self, request: bytes) -> bytes:
         return self._node.history.encoded(int(request))

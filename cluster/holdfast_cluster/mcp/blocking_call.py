@@ -22,7 +22,6 @@ import msgspec
 
 from holdfast._client.connection import next_offset
 from holdfast._client.ingress import UNAVAILABLE
-from holdfast._handler.questions import Question
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.mcp.clients import Client
 from holdfast_cluster.mcp.elicitations import Elicitations
@@ -38,6 +37,7 @@ from holdfast_cluster.mcp.tasks import (
     while_unavailable,
 )
 from holdfast_proto import ingress_pb2 as ingress
+from holdfast_proto.questions import Question
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 4.0
 """The interval between two reads of the state. It is shortest after a question appears, and then doubles."""

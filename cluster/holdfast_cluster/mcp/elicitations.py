@@ -15,13 +15,13 @@ from mcp import MCPError
 from mcp.shared.exceptions import ConnectionClosedError, NoBackChannelError
 from mcp.shared.message import ServerMessageMetadata
 
-from holdfast._handler.questions import Question
 from holdfast.codec import CodecFailed
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.mcp.clients import session_of
 from holdfast_cluster.mcp.forms import Form
 from holdfast_cluster.mcp.requests import Context, describe
 from holdfast_cluster.mcp.tasks import Task, Tasks, UnknownTask
+from holdfast_proto.questions import Question
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import mcp_types as mcp
 
-from holdfast._handler.questions import Question
 from holdfast_cluster.mcp import schemas
 from holdfast_cluster.mcp.schemas import InvalidInput, Schema
+from holdfast_proto.questions import Question
 
 ANSWER = "answer"
 _LABELS = ("title", "description")

@@ -12,11 +12,11 @@ from typing import Any
 
 import mcp_types as mcp
 
-from holdfast._handler.questions import Question
 from holdfast_cluster.mcp import schemas
 from holdfast_cluster.mcp.clients import Client
 from holdfast_cluster.mcp.schemas import InvalidInput, Schema
 from holdfast_cluster.mcp.tools import tool_error
+from holdfast_proto.questions import Question
 
 WAIT, ANSWER, CANCEL, READ = "holdfast_wait", "holdfast_answer", "holdfast_cancel", "holdfast_read"
 META = "holdfast/handle"

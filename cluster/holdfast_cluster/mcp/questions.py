@@ -11,14 +11,12 @@ import re
 import time
 from collections.abc import Sequence
 
-import msgspec
-
-from holdfast._handler.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, QuestionItem
 from holdfast_cluster.mcp.node_client import NodeClient
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+from holdfast_proto.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, question_in
 
 JOURNAL_PAGE_ENTRIES = 32
 """The journal is read backwards in pages of this size. An open question is usually among its last few entries."""
@@ -26,18 +24,6 @@ CACHED_BYTES_MAX = 16 * 1024 * 1024
 """Limit on the cached questions, which save reading a stream again in each poll. The cache is cleared when full."""
 
 _INDEX = re.compile("[0-9]+")
-_ITEM_PREFIX = b'{"question":'
-_ITEM = msgspec.json.Decoder(QuestionItem)
-
-
-def question_in(item: bytes) -> Question | None:
-    """Return the question that a decoded stream item announces, or None if it is another item."""
-    if not item.startswith(_ITEM_PREFIX):
-        return None
-    try:
-        return _ITEM.decode(item).question
-    except msgspec.DecodeError:
-        return None  # The handler has emitted an object of its own with this member.
 
 
 class QuestionReader:

@@ -21,7 +21,6 @@ import mcp_types as mcp
 import msgspec
 
 from holdfast._client.ingress import BAD_REQUEST, NOT_FOUND, UNAVAILABLE, check_size
-from holdfast._handler.questions import Question
 from holdfast.codec import CODED_HEADER
 from holdfast.ingress_errors import IngressError
 from holdfast_cluster.mcp.forms import Form
@@ -34,6 +33,7 @@ from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as ingress
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.questions import Question
 
 T = TypeVar("T")
 

@@ -29,6 +29,7 @@ from holdfast_cluster.rest import (
     schedules,
     services,
     settings,
+    values,
 )
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
@@ -56,7 +57,7 @@ def _all_routes() -> Routes:
     for operation in OPERATIONS.values():
         if operation.rest is not None:
             routes.append(generated_route(operation))
-    for module in (insight, deployments, services, settings, invocations, schedules, kafka, limits):
+    for module in (insight, values, deployments, services, settings, invocations, schedules, kafka, limits):
         for route in module.ROUTES:
             routes.append(route)
     return routes

@@ -56,11 +56,20 @@ class InvocationEvent(TypedDict):
     then: str
 
 
+class AwaitedQuestion(TypedDict):
+    """A question of ``ctx.ask``. ``schema`` is the JSON schema of its answer, as text."""
+
+    message: str
+    schema: str
+    expires_at: str | None
+
+
 class Awaited(TypedDict):
     type: Literal["awakeable", "signal"]
     id: str | None
     name: str | None
     since: str | None
+    question: NotRequired[AwaitedQuestion]
 
 
 class JournalPage(TypedDict):
@@ -89,9 +98,14 @@ class HandlerHistory(HistoryPoint):
 
 
 class History(TypedDict):
+    """Nodes count in memory. The figures lack the share of the ``missing_nodes``, and that of each node in
+    ``counted_since`` before the time at which it started."""
+
     step: int
     points: list[HistoryPoint]
     handlers: list[HandlerHistory]
+    missing_nodes: list[str]
+    counted_since: dict[str, int]
 
 
 class ChangeMark(TypedDict):
@@ -138,12 +152,16 @@ async def get_journal(
 
 
 def _awaited(item: pb.Awaited) -> Awaited:
-    return {
+    document: Awaited = {
         "type": "awakeable" if item.awakeable_id else "signal",
         "id": item.awakeable_id or None,
         "name": item.signal or None,
         "since": time_text(item.since_ms),
     }
+    if item.question:
+        expires_at = time_text(item.expires_at_ms)
+        document["question"] = {"message": item.question, "schema": item.answer_schema, "expires_at": expires_at}
+    return document
 
 
 def _entry(entry: pb.JournalEntry) -> JournalEntry:
@@ -189,9 +207,17 @@ async def get_history(
     request: RestRequest, minutes: Annotated[int, Query("The length of the period: 15, 60 or 360.", 360)] = 15
 ) -> Reply[History]:
     """Return how many invocations ended and failed and how long they took, over time and by handler."""
-    step, points, handlers = await request.admin.history(minutes, request.caller)
-    by_handler: list[HandlerHistory] = [{"target": name, **_point(point)} for name, point in handlers.items()]
-    return Reply(History(step=step, points=[_point(point) for point in points], handlers=by_handler))
+    history = await request.admin.history(minutes, request.caller)
+    by_handler: list[HandlerHistory] = [{"target": name, **_point(point)} for name, point in history.handlers.items()]
+    return Reply(
+        History(
+            step=history.step_ms,
+            points=[_point(point) for point in history.points],
+            handlers=by_handler,
+            missing_nodes=history.missing_nodes,
+            counted_since=history.counted_since_ms,
+        )
+    )
 
 
 def _point(point: Point) -> HistoryPoint:

@@ -293,7 +293,8 @@ async def _last_entry_of_command(request: RestRequest, invocation_id: str, comma
         if not detail.next_journal_from:
             break
         message.journal_from = detail.next_journal_from
-    return last + command - seen  # If the journal has fewer commands, this is past its end, which is refused.
+    # If the journal has fewer commands, this is past its end, which is refused.
+    return min(last + command - seen, 2**32 - 1)
 
 
 @ROUTES.add("GET", "/invocations/{invocation}/stream", Admin.GetStream)

@@ -116,6 +116,9 @@ def _rule_document(rule: pb.LimitRule) -> Rule:
 # ------------------------------------------------------------ Restate's routes
 
 
+Version = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+
+
 class Concurrency(TypedDict, total=False):
     concurrency: int | None
 
@@ -124,7 +127,7 @@ class Precondition(msgspec.Struct):
     """The type is none, matches (the rule must have this version) or does_not_exist."""
 
     type: str = "none"
-    version: int = 0
+    version: Version = 0
 
 
 class NewScopeRule(msgspec.Struct, kw_only=True):
@@ -146,7 +149,7 @@ class ScopeRule(TypedDict):
 
 class ScopeRuleDeletion(msgspec.Struct):
     pattern: str
-    expected_version: int | None = None
+    expected_version: Version | None = None
 
 
 _PATTERN = re.compile(r"(?:\*|[a-zA-Z0-9_.-]{1,36})(?:/(?:\*|[a-zA-Z0-9_.-]{1,36})){0,2}")

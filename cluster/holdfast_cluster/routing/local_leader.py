@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from holdfast_cluster.routing import ingress_error
 from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader
 from holdfast_cluster.routing.admission import Admission
+from holdfast_cluster.routing.answers import refusal_of_answer
 from holdfast_cluster.routing.ingress_error import IngressError
 from holdfast_cluster.routing.messages import (
     Accepted,
@@ -127,6 +128,8 @@ class LocalLeader(RequestHolder):
                     if question.public_only and isinstance(question.command, NotifySignal):
                         request.id = question.command.id
                         self._confirm(request, partial(self._signal_if_public, request, question.command))
+                    elif isinstance(question.command, NotifySignal):
+                        self._submit_signal(request, question.command)
                     else:
                         self._submit(request, question.command)
                 case Attach(id=invocation_id, want=want, public_only=public_only, namespace=namespace):
@@ -217,6 +220,14 @@ class LocalLeader(RequestHolder):
         request.number = self.processor.next_request(request)
         self.processor.submit(replace(command, request=request.number))
 
+    def _submit_signal(self, request: Request, signal: NotifySignal) -> None:
+        """Submit a signal, unless it is a wrong answer to a question. Raises LogError."""
+        row = self.processor.invocation(signal.id)
+        if problem := refusal_of_answer(self.processor.storage, row, signal.notification):
+            self._refuse(request, IngressError(400, problem, invocation_id=signal.id))
+        else:
+            self._submit(request, signal)
+
     def _signal_if_public(self, request: Request, signal: NotifySignal) -> None:
         """Submit a signal if its invocation is public. A signal for an unknown invocation is not submitted, because a
         private one could be created just before it.
@@ -226,7 +237,7 @@ class LocalLeader(RequestHolder):
             self._answer(request, Replied(Outcome.NOT_FOUND))
         elif not self._refuse_if_private(request, row.target):
             try:
-                self._submit(request, signal)
+                self._submit_signal(request, signal)
             except LogError as error:
                 self._on_log_refused(request, error)
 

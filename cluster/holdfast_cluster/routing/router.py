@@ -77,6 +77,8 @@ class Router(RequestHolder):
         """Returns whether a handler's invocations are hidden from clients."""
         self.on_refreshed: Callable[[], None] = lambda: None
         """Called after each refresh, when the leader of any partition may have changed."""
+        self.lost_majority: Callable[[int], list[str]] = lambda partition: []
+        """Returns the disconnected nodes of a partition, if the others are too few to elect a leader."""
         self.alone = alone
         """Whether this is a single-node cluster, in which no other node can lead."""
         self._local: dict[int, LocalLeader] = {}

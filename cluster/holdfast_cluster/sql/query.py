@@ -200,7 +200,12 @@ class Queries:
         """Send OLDER_INVOCATIONS to a partition's leader. Raises AdminError."""
         encoded_request = msgspec.msgpack.encode((number, request))
         answer = await at_leader(
-            self._node.router, number, OLDER_INVOCATIONS, encoded_request, seconds_max=RESPONSE_SECONDS_MAX
+            self._node.router,
+            number,
+            OLDER_INVOCATIONS,
+            encoded_request,
+            waits_for_majority=False,
+            seconds_max=RESPONSE_SECONDS_MAX,
         )
         return msgspec.msgpack.decode(answer, type=TimeOrderPage)
 
@@ -213,7 +218,12 @@ class Queries:
                 return self._node.stalled[number].recent.newest(limit)
             request = msgspec.msgpack.encode((number, limit))
             answer = await at_leader(
-                self._node.router, number, NEWEST_INVOCATIONS, request, seconds_max=RESPONSE_SECONDS_MAX
+                self._node.router,
+                number,
+                NEWEST_INVOCATIONS,
+                request,
+                waits_for_majority=False,
+                seconds_max=RESPONSE_SECONDS_MAX,
             )
             return msgspec.msgpack.decode(answer, type=tuple[int, list[Creation]])
 
@@ -256,7 +266,9 @@ class Queries:
     async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
         """Fetch a page from a partition's leader. Raises AdminError."""
         request = msgspec.msgpack.encode((number, scan))
-        answer = await at_leader(self._node.router, number, READ_ROWS, request, seconds_max=RESPONSE_SECONDS_MAX)
+        answer = await at_leader(
+            self._node.router, number, READ_ROWS, request, waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
+        )
         return msgspec.msgpack.decode(answer, type=Page)
 
     async def cluster(self) -> pb.ClusterStatus:

@@ -91,6 +91,7 @@ class LimitRule(msgspec.Struct, frozen=True, array_like=True):
     disabled: bool = False
     version: int = 1
     modified_ms: int = 0
+    before_pause: LimitRule | None = None  # The rule that this one has replaced to pause a service.
 
 
 class LimitRules(msgspec.Struct, frozen=True, array_like=True):

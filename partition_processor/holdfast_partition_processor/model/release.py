@@ -111,6 +111,8 @@ HOLDS_FORMAT = 4
 """Introduced holds, and `Flow.held`."""
 REFUSED_CALLS_FORMAT = 4
 """Introduced `ResolvedCall.refusal`."""
+SERVICE_PAUSE_FORMAT = 4
+"""Introduced `LimitRule.before_pause`."""
 REPEATING_JOBS_FORMAT = 4
 """Introduced `AddJobItems.is_later_round`."""
 RESET_FORMAT = 4
@@ -177,6 +179,8 @@ def required_format(command: c.Command) -> int:
             return GATHERINGS_FORMAT
         case c.Ingest(message=message):
             return required_format(message)
+        case c.SetLimitRule(rule=rule) if rule is not None and rule.before_pause is not None:
+            return SERVICE_PAUSE_FORMAT
         case AddJobItems(is_later_round=True):
             return REPEATING_JOBS_FORMAT
         case c.RunJobItem(action=action) if action is not None:

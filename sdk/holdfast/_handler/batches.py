@@ -17,6 +17,7 @@ from holdfast._values import wire
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import CODEC_MARK
 from holdfast_proto.gathering import Item, ItemFailure, ItemResult, pack
 
 
@@ -42,7 +43,7 @@ def decode_items(
 def _decode(definition: HandlerDefinition, body: bytes, fields: Sequence[ep.NewerField]) -> Any:
     if not definition.takes_batches:
         raise InvalidValue("the handler does not have the option batch any more")
-    if body.startswith(wire.CODEC_MARK):
+    if body.startswith(CODEC_MARK):
         raise InvalidValue("this app has no codec that can decode it")
     [value], _ = definition.parameters.decode(body)
     if fields:

@@ -25,35 +25,16 @@ from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._values import wire
 from holdfast._values.json import JSON
 from holdfast.errors import TerminalError, Unanswered, UsageError
-from holdfast.serde import Serde, schema_of, type_name
+from holdfast.serde import Serde, has_exact_names, schema_of, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_awakeable_id
+from holdfast_proto.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, QuestionItem
 
-OPEN_ATTRIBUTE = "holdfast.questions"
-"""The awakeable indexes of the open questions, separated by spaces. It is absent while there are none."""
-ASKED_ATTRIBUTE = "holdfast.asked"
-"""The index of a question, set by the command that opens it. It marks that command in the journal."""
 OPEN_QUESTIONS_MAX = 90
 """So many indexes of ten digits fit into an attribute."""
 SHOWN_CHARACTERS_MAX = 80
 DECLINED, TIMED_OUT = 403, 408
-
-
-class Question(msgspec.Struct, frozen=True):
-    id: str
-    """The id of the awakeable that takes the answer."""
-    message: str
-    schema: dict[str, Any]
-    """The JSON schema of the answer."""
-    expires_at_ms: int | None
-    """The time, by the node's clock, after which the handler stops waiting."""
-
-
-class QuestionItem(msgspec.Struct, frozen=True):
-    """The stream item that announces a question."""
-
-    question: Question
 
 
 class Questions:
@@ -93,7 +74,7 @@ class Questions:
             expires_at_ms = self._clock.sleep(timeout_ms, _Timeout(future, error))
         # An item's keys are sorted, but a form shows the fields in the schema's order. So the schema is encoded apart.
         schema: Any = msgspec.Raw(msgspec.json.encode(schema_of(serde)))
-        question = Question(future.awakeable_id, message, schema, expires_at_ms)
+        question = Question(future.awakeable_id, message, schema, expires_at_ms, has_exact_names(serde))
         emitter.add(HANDLER, serialize_item(QuestionItem(question), None))
         self._open.append(index)
         self._record(index)

@@ -11,7 +11,7 @@ removed before validation.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
@@ -109,21 +109,29 @@ def holds_sets(type_hint: Any) -> bool:
 def _holds_sets(type_hint: Any) -> bool:
     import pydantic
 
-    return _has_sets(pydantic.TypeAdapter(type_hint).core_schema)
+    return _has_part(pydantic.TypeAdapter(type_hint).core_schema, lambda part: part.get("type") in ("set", "frozenset"))
 
 
 _holds_sets_cached = lru_cache(maxsize=4096)(_holds_sets)
 
 
-def _has_sets(node: Any) -> bool:
+def has_aliases(type_hint: Any) -> bool:
+    """Return whether a value of this type may be read from members that its JSON schema does not name."""
+    import pydantic
+
+    schema = pydantic.TypeAdapter(type_hint).core_schema
+    return reader_for(type_hint) is not None or _has_part(schema, lambda part: bool(part.get("validation_alias")))
+
+
+def _has_part(node: Any, holds: Callable[[dict[str, Any]], bool]) -> bool:
     if isinstance(node, list | tuple):
-        return any(map(_has_sets, cast("Sequence[Any]", node)))
+        return any(_has_part(each, holds) for each in cast("Sequence[Any]", node))
     if not isinstance(node, dict):
         return False
     schema = cast("dict[str, Any]", node)
-    if schema.get("type") in ("set", "frozenset"):
+    if holds(schema):
         return True
-    return any(_has_sets(part) for name, part in schema.items() if name not in _NO_SCHEMAS)
+    return any(_has_part(part, holds) for name, part in schema.items() if name not in _NO_SCHEMAS)
 
 
 class _AliasAdder:

@@ -14,12 +14,11 @@ from typing import Any, TypeVar, cast
 from holdfast.errors import Cancelled, InvalidValue, TerminalError, UsageError, as_failure, text_of, truncated
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import CODEC_MARK
 
 T = TypeVar("T")
 Decode = Callable[[pb.Notification], T]
 
-CODEC_MARK = b"\0hfc\x01"
-"""The prefix of every payload that a codec has encoded. No JSON document starts with it."""
 EXCEPTION_KEY = "holdfast.exception"
 """The metadata entry of a step's failure that holds a declared exception. Its value is a payload."""
 _HTTP_EXCEPTION = ("starlette.exceptions", "HTTPException")

@@ -2,10 +2,12 @@
 
 import pytest
 
+from holdfast import Context, Endpoint, Service
 from holdfast_cluster.admin.jobs import parts, runner
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_partition_processor.model.release import REPEATING_JOBS_FORMAT
 from tests.cluster.admin.live_node import live_node
+from tests.waiting import until
 
 KILL = {"action": "kill", "filter": {"service": "orders"}, "repeat": True}
 
@@ -74,3 +76,40 @@ async def test_a_job_that_could_not_repeat_is_refused(live, monkeypatch):
     monkeypatch.setattr(live.node.processors[1], "behind", lambda needed: ["n2"] * (needed >= REPEATING_JOBS_FORMAT))
     assert (await live.request("POST", "/jobs", KILL))[0] == 501
     assert await live.ok("GET", "/jobs") == {"jobs": []}
+
+
+async def test_a_pause_stops_chains_that_are_too_fast_to_catch(live):
+    spinner = Service("spinner")
+
+    @spinner.handler
+    async def spin(ctx: Context, label: str) -> None:
+        ctx.send(spin, label)
+
+    async with Endpoint([spinner]).running("127.0.0.1:0") as port:
+        await live.node.deployment_admin.register(f"127.0.0.1:{port}")
+        for _ in range(3):
+            await live.send("/spinner/spin/send")
+        assert (await live.cli("services", "pause", "spinner")).code == 0
+        await until(lambda: live.statuses()["LIMITED"] == 3)
+        job = await live.run_job(**KILL | {"filter": {"service": "spinner"}})
+        assert (job["done"], job["problem"], list(live.statuses())) == (3, "", ["COMPLETED"])
+
+
+@pytest.mark.parametrize(
+    "rule", [None, {"at_once": 2, "rate": "9/s", "description": "the bank"}, {"at_once": 0, "disabled": True}]
+)
+async def test_a_resumed_service_runs_its_calls_under_the_rule_that_it_had(live, rule):
+    rules = "SELECT pattern, at_once, rate, description, disabled FROM limit_rules"
+    if rule is not None:
+        await live.ok("PUT", "/limits/rules/mail", rule)
+    before = await live.sql(rules)
+    assert (await live.request("POST", "/services/orders/pause", who="bob"))[0] in (403, 404)
+    for changed in (True, False):
+        assert await live.ok("POST", "/services/mail/pause", who="bob") == {"changed": changed}
+    await live.send("/mail/fail/send")
+    await until(lambda: live.statuses() == {"LIMITED": 1})
+    assert not live.runs
+    for changed in (True, False):
+        assert await live.ok("POST", "/services/mail/resume", who="bob") == {"changed": changed}
+    await live.until_completed(1)
+    assert await live.sql(rules) == before

@@ -86,6 +86,8 @@ def test_a_dry_run_describes_the_effect_and_changes_nothing(
             "greeter/greet",
             "private=",
         ): "set private of greet from false to the value in the code",
+        ("services", "pause", "greeter"): "pause greeter",
+        ("services", "resume", "greeter"): "change nothing",
         ("deployments", "remove", deployment_id, "--force"): f"remove {deployment_id}",
         ("deployments", "remove", "--drained"): f"remove {drained or 'nothing'}",
         ("cluster", "drain", "node-1"): "move the 4 partitions on node-1",

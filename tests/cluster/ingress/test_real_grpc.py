@@ -131,6 +131,8 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "ListState": (S.INVALID_ARGUMENT, "service is empty"),
         "ReadList": (S.INVALID_ARGUMENT, "service is empty"),
         "EditState": (S.NOT_FOUND, "service '' is not registered"),
+        "PauseService": (S.NOT_FOUND, "service '' is not registered"),
+        "ResumeService": (S.NOT_FOUND, "service '' is not registered"),
         "SetLimit": (S.INVALID_ARGUMENT, "'' is not a limit's name"),
         "PutSchedule": (S.NOT_FOUND, "service '' is not registered"),
         "ListSchedules": (S.OK, ""),

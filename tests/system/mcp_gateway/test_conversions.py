@@ -13,7 +13,6 @@ from click.testing import CliRunner
 from mcp_types import methods
 
 from holdfast import Context, DefinitionError, Service, VirtualObject
-from holdfast._handler.questions import Question
 from holdfast.discovery import manifest
 from holdfast.serde import schema_text, serde_for
 from holdfast_cluster.cli.main import cli
@@ -25,6 +24,7 @@ from holdfast_cluster.mcp.schemas import InvalidInput
 from holdfast_cluster.mcp.tasks import UnknownTask
 from holdfast_cluster.mcp.tools import Output, Tool, offered_name, service_of
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.questions import Question
 
 
 @dataclass

@@ -93,6 +93,8 @@ def _node(status: pb.ClusterStatus, node: pb.ClusterNode, now_ms: int, replace_a
         yield pb.Finding(severity=NOTE, message=f"{node.name} may join: it has not been up yet")
     elif not (node.alive or node.admin_address) and _is_reached(node, hosted):
         yield pb.Finding(severity=NOTE, message=f"{node.name} is starting")
+    elif not (node.alive or node.since_ms):
+        yield pb.Finding(severity=WARNING, message=f"{node.name} can't be reached")
     elif not node.alive:
         yield _silent_node(node, hosted, now_ms, replace_after_ms, _other_active_machines(status, node))
     elif node.state == pb.ClusterNode.DRAINING and hosted:

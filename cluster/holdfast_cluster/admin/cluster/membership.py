@@ -89,6 +89,11 @@ class ClusterAdmin:
             nodes=[_node_message(view, row, leads[row.name], keeps[row.name]) for row in view.nodes.values()],
             partitions=partitions,
         )
+        # Without a majority, nobody can record that nodes are silent, or since when.
+        lost = {name for each in partitions if not each.leader for name in self.lost_majority(each.partition)}
+        for node in status.nodes:
+            if node.alive and node.name in lost:
+                node.alive, node.since_ms = False, 0
         reconciler = self._node.reconciler
         replace_after_ms = reconciler.options.replace_after_ms if reconciler is not None else 0
         seen_by = {row.name: row.seen_by for row in view.nodes.values() if row.seen_by}
@@ -98,6 +103,16 @@ class ClusterAdmin:
             )
         )
         return status
+
+    def lost_majority(self, partition: int) -> list[str]:
+        """Return the partition's voters that are not connected to this node, if the others are no majority."""
+        node = self._node
+        if node.metadata is None:
+            return []
+        view = node.metadata.view
+        voters = view.placements[partition].voters if partition in view.placements else view.voters
+        lost = sorted(name for name in voters if name != node.name and name not in node.router.peers)
+        return lost if 2 * len(lost) >= len(voters) else []
 
     async def problems(self) -> list[pb.Finding]:
         """Return the warnings and errors about nodes and partitions, the worst first.

@@ -9,6 +9,7 @@ run under a limit. An *awakeable* is a result that a handler waits for, and that
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Iterator
 
@@ -25,6 +26,7 @@ from holdfast_cluster.admin.invocations.journal_view import (
 )
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_cluster.routing.answers import open_questions
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
 from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
@@ -235,6 +237,8 @@ ENTRY_BYTES_MAX = 64 * 1024
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024
 """Limit on the bodies in one response; gRPC clients accept 4 MiB by default."""
 OUTPUT_BYTES_MAX = 1024 * 1024
+QUESTION_CHARACTERS_MAX, SCHEMA_BYTES_MAX = 4_000, 256 * 1024
+"""Limits on each question's text, and on all schemas of one response. The stream has them whole."""
 FAILED_STEP_ENTRIES_MAX = 200
 """How far from the end of a journal the step that failed its invocation is looked for."""
 
@@ -254,14 +258,14 @@ def invocation_detail(
     detail = admin_pb2.InvocationDetail(invocation=invocation)
     if row.status is Status.COMPLETED and row.failure is None:
         output = result_value(storage, row)
-        if len(output) <= OUTPUT_BYTES_MAX:
+        if request.whole_output or len(output) <= OUTPUT_BYTES_MAX:
             detail.output = output
         else:
             detail.omitted_output_bytes = len(output)
     if not request.journal_from:
         detail.events.extend(map(_event, events_of(storage, row.id)))
         detail.stacktrace = _stacktrace(storage, row)
-        detail.awaiting.extend(_awaited(row, reported))
+        detail.awaiting.extend(_awaited(storage, row, reported))
         if request.logs and row.logged is not None:
             detail.logs.extend(log_lines(storage, row.id))
             detail.logs_cut = row.logged.first > 0
@@ -269,16 +273,23 @@ def invocation_detail(
     return detail
 
 
-def _awaited(row: Invocation, reported: pb.Future | None) -> Iterator[admin_pb2.Awaited]:
+def _awaited(storage: TableReader, row: Invocation, reported: pb.Future | None) -> Iterator[admin_pb2.Awaited]:
     if row.status is Status.SUSPENDED and row.waiting is not None:
         numbers, names = row.waiting.signals, row.waiting.named_signals
     elif row.status is Status.INVOKED and reported is not None:
         numbers, names = tuple(reported.waiting_signals), tuple(reported.waiting_named_signals)
     else:
         return
+    questions = open_questions(storage, row, numbers)
     for number in numbers:
         if number >= SIGNAL_FIRST_AWAKEABLE:
-            yield admin_pb2.Awaited(awakeable_id=encode_awakeable_id(row.id, number), since_ms=row.status_ms)
+            item = admin_pb2.Awaited(awakeable_id=encode_awakeable_id(row.id, number), since_ms=row.status_ms)
+            if (question := questions.get(number)) is not None:
+                item.question = shortened(question.message, QUESTION_CHARACTERS_MAX)
+                item.expires_at_ms = t.clamp_time(max(0, question.expires_at_ms or 0))
+                if len(schema := json.dumps(question.schema)) <= SCHEMA_BYTES_MAX // len(questions):
+                    item.answer_schema = schema
+            yield item
         elif number != SIGNAL_CANCEL:
             yield admin_pb2.Awaited(signal=str(number), since_ms=row.status_ms)
     for name in names:

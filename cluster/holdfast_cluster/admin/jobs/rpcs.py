@@ -174,7 +174,13 @@ class JobRpcs:
         if router.alone:
             self._job_store.get(request.id)
         else:
-            await at_leader(router, CATALOG_PARTITION, "GetJob", pb.JobRequest(id=request.id).SerializeToString())
+            await at_leader(
+                router,
+                CATALOG_PARTITION,
+                "GetJob",
+                pb.JobRequest(id=request.id).SerializeToString(),
+                waits_for_majority=False,
+            )
         response = pb.ListJobItemsResponse()
         for _ in range(STEPS_PER_PAGE_MAX):
             if position.partition >= router.partitions or len(response.items) == size:

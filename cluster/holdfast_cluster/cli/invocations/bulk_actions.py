@@ -205,7 +205,7 @@ def _job_request(
     action = admin_pb2.Job.Action.Value(next(name for name, each in ACTIONS.items() if each.rpc == operation.rpc))
     request = admin_pb2.CreateJobRequest(
         action=action,
-        repeat=options.get("repeat"),
+        repeat=options.get("repeat", False),
         rate=options["rate"],
         idempotency_key=uuid4().hex,
         **operation.fields,

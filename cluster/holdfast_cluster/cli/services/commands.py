@@ -120,6 +120,50 @@ def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> Non
     print_json(openapi.document(found))
 
 
+@services.command(short_help="Start no more attempts of a service.")
+@click.argument("name", metavar="SERVICE")
+@dry_run_option
+@client_options
+def pause(name: str, address: str, as_json: bool) -> None:
+    """Start no more attempts of a service. Its calls are accepted, and wait. Running attempts are not interrupted.
+
+    \b
+    Example:
+      holdfast services pause counter
+    """
+    _change_pause("pause", name, address, as_json)
+
+
+@services.command(short_help="Let a paused service run again.")
+@click.argument("name", metavar="SERVICE")
+@dry_run_option
+@client_options
+def resume(name: str, address: str, as_json: bool) -> None:
+    """Let a paused service run again, under the limits that it had before.
+
+    \b
+    Example:
+      holdfast services resume counter
+    """
+    _change_pause("resume", name, address, as_json)
+
+
+def _change_pause(verb: str, name: str, address: str, as_json: bool) -> None:
+    from holdfast_proto import admin_pb2
+
+    with connect(address) as node:
+        method = node.admin.PauseService if verb == "pause" else node.admin.ResumeService
+        response = node.rpc(method, admin_pb2.ServicePauseRequest(service=name, dry_run=is_dry_run()))
+    if is_dry_run():
+        print_dry_run(f"{verb} {name}" if response.changed else "change nothing", as_json)
+    elif as_json:
+        print_json(document_of(response))
+    elif response.changed:
+        click.echo(f"{verb}d {name}")
+    else:
+        click.echo(f"{name} is {'already' if verb == 'pause' else 'not'} paused")
+
+
 @services.command(short_help="Override the settings in the code.")
 @click.argument("target", metavar="SERVICE[/HANDLER]")
 @click.argument("settings", metavar="[NAME=VALUE]...", nargs=-1)

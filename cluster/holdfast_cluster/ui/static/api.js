@@ -8,10 +8,13 @@ export const NAMESPACE = location.pathname.slice(ROOT.length).match(/^ns\/([\w-]
 /** Returns the path of a namespace's pages, with a trailing slash. */
 export const rootOf = namespace => (namespace ? `${ROOT}ns/${namespace}/` : ROOT);
 
+/** Escapes the names "." and "..", which a browser would resolve, even as %2E. */
+const withoutDotSegments = path => path.replace(/(?<=^|\/)\.\.?(?=\/|$)/g, dots => "~2E".repeat(dots.length));
+
 /** Returns the URL of a page. A slash within a name becomes ~2F, because a proxy that decodes %2F would break the links in index.html. */
-export const pageUrl = to => rootOf(NAMESPACE) + to.replace(/^[^?#]*/, path => path.replaceAll("~", "~7E").replaceAll("%2F", "~2F"));
+export const pageUrl = to => rootOf(NAMESPACE) + to.replace(/^[^?#]*/, path => withoutDotSegments(path.replaceAll("~", "~7E").replaceAll("%2F", "~2F")));
 /** The inverse of `pageUrl`. */
-export const pageOf = url => url.slice(rootOf(NAMESPACE).length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~7E", "~"));
+export const pageOf = url => url.slice(rootOf(NAMESPACE).length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~2E", ".").replaceAll("~7E", "~"));
 
 export class ApiError extends Error {
 	constructor(message, status) {
@@ -29,7 +32,9 @@ export const inexactNumber = json => json.match(JSON_WORDS)?.find(word => /^-?\d
 export const quoteBigIntegers = json => json.replace(JSON_WORDS, word => (/^-?\d{16,}$/.test(word) ? `"${word}"` : word));
 
 /** Writes ~ for % in the path of a URL, because proxies decode or refuse some escapes. The node reverses this. */
-const proxySafe = url => url.replace(/^[^?]*/, path => path.replaceAll("~", "%7E").replaceAll("%", "~"));
+const proxySafe = url => url.replace(/^[^?]*/, path => withoutDotSegments(path.replaceAll("~", "%7E").replaceAll("%", "~")));
+
+const BYTES = "application/octet-stream";
 
 const HEADERS = { accept: "application/json", "x-holdfast-ui": "1", ...(NAMESPACE && { "holdfast-namespace": NAMESPACE }) };
 
@@ -45,6 +50,7 @@ async function request(method, path, body, seconds = 20, headers = {}) {
 	} catch (error) {
 		throw new ApiError(error.name === "TimeoutError" ? `no response within ${seconds} s` : "the node is not responding", 0);
 	}
+	if (response.ok && headers.accept === BYTES) return { blob: await response.blob() };
 	const text = await response.text();
 	let document = text || null;
 	try {
@@ -118,6 +124,9 @@ export const services = async () => (await rest("GET", "services")).services;
 export const service = name => rest("GET", `services/${part(name)}`);
 export const settings = async name => (await rest("GET", `services/${part(name)}/settings`)).settings;
 export const overrideSettings = (name, handler, settings, dry_run) => rest("PATCH", `services/${part(name)}/settings?${parameters({ dry_run })}`, { handler, settings });
+export const controlService = (verb, name) => rest("POST", `services/${part(name)}/${verb}`, {});
+/** Resolves to the names of the limits that a rule stops. Those of paused services are among them. */
+export const stoppedNames = async () => (await query("SELECT pattern FROM limit_rules WHERE at_once = 0 AND NOT disabled")).map(rule => rule.pattern);
 export const openApi = async name => (await request("GET", `api/services/${part(name)}/openapi`)).text;
 
 export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
@@ -179,6 +188,8 @@ export const placePartition = (number, placement) => rest("PATCH", `cluster/part
 export const maintainPartition = (number, task) => rest("POST", `cluster/partitions/${number}/${task}`, {}, 600);
 
 export const journal = (id, from = 0, size = 1000) => rest("GET", `invocations/${part(id)}/journal?from=${from}&size=${size}`);
+/** Resolves to the whole input or output of an invocation, as a Blob. */
+export const value = async (id, which) => (await request("GET", `api/invocations/${part(id)}/${which}`, undefined, 120, { accept: BYTES })).blob;
 export const logs = id => query(`SELECT at, level, logger, text, attempt FROM sys_logs WHERE id = ${quote(id)}`);
 export const stream = (id, from) => rest("GET", `invocations/${part(id)}/stream?from=${from}`);
 export const why = id => rest("GET", `invocations/${part(id)}/why`);

@@ -34,8 +34,9 @@ async function vacantVersions() {
 	return vacant.map(version => ({ ...version, invocations: countOf(version.deployment) })).filter(version => version.invocations);
 }
 
-const item = (key, [shape, tone], title, detail, side) => h("li", { class: tone, key }, icon(shape), h("div", h("p", title), detail && h("p.why", detail)), h("div.side", side));
-const button = (to, label) => link(to, { class: "button" }, label);
+export const item = (key, [shape, tone], title, detail, side) =>
+	h("li", { class: tone, key }, icon(shape), h("div", h("p", title), detail && h("p.why", detail)), h("div.side", side));
+export const button = (to, label) => link(to, { class: "button" }, label);
 const lasting = since => since && quiet(" for ", ago(since));
 const reasonOf = text => text && h("code", { title: text }, text);
 

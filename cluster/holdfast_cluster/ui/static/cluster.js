@@ -4,6 +4,7 @@ import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { changeNode, changeReplication, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
 import { actionButton, warning } from "./forms.js";
+import { outage } from "./outage.js";
 import { ago, grid, head, icon, part, quiet, state } from "./parts.js";
 
 const PROCESS_SEPARATOR = "+"; // It precedes the number in the names of a node's further processes.
@@ -54,6 +55,7 @@ export default function cluster({ load }) {
 				wrong.length
 					? h(
 							"ul.todo",
+							outage({ nodes, partitions }),
 							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", finding.message))))
 						)
 					: h(
@@ -88,7 +90,13 @@ export default function cluster({ load }) {
 										{ scope: "row" },
 										state(node.alive ? "completed" : "failed", ""),
 										h("span", node.name),
-										h("small", node.alive ? "up " : "unreachable ", ago(node.since_ms), node.state !== "active" && ` · ${node.state}`, node.name === controller && " · controller")
+										h(
+											"small",
+											node.alive ? "up " : "unreachable ",
+											node.since_ms > 0 && ago(node.since_ms),
+											node.state !== "active" && ` · ${node.state}`,
+											node.name === controller && " · controller"
+										)
 									),
 									partitions.map(one => cell(one, node)),
 									h("td.n", String(node.leads)),

@@ -1,11 +1,15 @@
-// The home page: problems that need an operator, and charts of throughput, latency and failures.
+// The home page: problems that need an operator, unfinished work, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
+import { button, lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
 import { chart } from "./chart.js";
-import { duration, number } from "./format.js";
+import { clock, duration, number } from "./format.js";
+import { warning } from "./forms.js";
+import { outage } from "./outage.js";
 import { choice, copy, empty, grid, head, icon, link, quiet, richText, url } from "./parts.js";
+import { loadWorkload, waitingWork, workloadSections } from "./workload.js";
 
+const COUNT_WAIT_MS = 500;
 const SPANS = [
 	[15, "15 min"],
 	[60, "1 hour"],
@@ -13,25 +17,48 @@ const SPANS = [
 ];
 
 export default function home({ draw, load }) {
-	let minutes = 15;
+	let minutes = 15,
+		workload = {},
+		counting = null,
+		nextCountAt = 0;
+
+	/** Counts beside the page's other requests, and less often if that is slow. Resolves when it is done, or after a moment. */
+	function recount() {
+		const startedAt = Date.now();
+		if (!counting && startedAt >= nextCountAt)
+			counting = loadWorkload().then(found => {
+				const took = Date.now() - startedAt;
+				[workload, counting, nextCountAt] = [found, null, took > COUNT_WAIT_MS && !found.unfinished?.missing ? Date.now() + 3 * took : 0];
+				draw();
+			});
+		return Promise.race([counting, new Promise(resolve => setTimeout(resolve, COUNT_WAIT_MS))]);
+	}
+
+	/** Loads the page. Without any leader, it resolves to the cluster's health alone, because queries would only wait. */
+	const loadParts = () =>
+		new Promise((resolve, reject) => {
+			const onCluster = cluster => cluster.partitions.every(one => !one.leader) && resolve([null, { troubles: [], cluster }, []]);
+			const held = api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3");
+			Promise.all([api.unlessForbidden(api.history(minutes)), loadProblems(onCluster), held, recount()]).then(resolve, reject);
+		});
 
 	return {
 		title: "Home",
 		every: 3000,
 		polls: true,
 		async load() {
-			const [history, found, held] = await Promise.all([
-				api.unlessForbidden(api.history(minutes)),
-				loadProblems(),
-				api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3")
-			]);
+			const [history, found, held] = await loadParts();
 			// Only a cluster without problems can be new. The request would also wait long if partition 0 had no leader.
 			const mayBeNew = !problems(found).length && !lacksLeaders(found.cluster);
 			const deployments = mayBeNew ? await api.deployments().catch(error => (error.status === 503 || error.status === 0 ? null : Promise.reject(error))) : null;
 			return { history, found, held, deployments };
 		},
 		view(data) {
-			const todo = [...problems(data.found, load), ...data.held.map(longQueue)];
+			const lost = outage(data.found.cluster, button("cluster", "Cluster"));
+			// The cluster's findings would repeat the outage, and a stopped limit the pause of its service.
+			const stoppedLimits = data.found.stoppedLimits?.filter(({ name }) => !workload.paused?.includes(name));
+			const found = { ...data.found, stoppedLimits, cluster: lost ? null : data.found.cluster };
+			const todo = [lost, ...problems(found, load), ...waitingWork(workload, load), ...data.held.map(longQueue)].filter(Boolean);
 			if (data.deployments?.length === 0 && !todo.length) return first();
 			return [
 				head("Home"),
@@ -41,6 +68,7 @@ export default function home({ draw, load }) {
 					h("h2", { id: "todo" }, "Needs attention"),
 					todo.length ? h("ul.todo", todo) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
 				),
+				workloadSections(workload),
 				data.history && activity(data.history)
 			];
 		}
@@ -56,9 +84,19 @@ export default function home({ draw, load }) {
 				h("h2", "Activity"),
 				choice("Time", SPANS, span => span === minutes, choose)
 			),
+			gaps(history),
 			charts(history),
 			handlers(history)
 		);
+	}
+
+	/** Says whose share the figures lack. Nodes count in memory. */
+	function gaps({ missing_nodes, counted_since }) {
+		const starts = Object.entries(counted_since).map(([name, at]) => `${name} at ${clock(at)}`);
+		return [
+			missing_nodes.length > 0 && warning(`These figures lack the share of ${missing_nodes.join(", ")}, which did not answer.`),
+			starts.length > 0 && h("p.quiet.counted", `These figures lack what a node ran before it last started: ${starts.join(", ")}.`)
+		];
 	}
 
 	function charts({ points, step }) {

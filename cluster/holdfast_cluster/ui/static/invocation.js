@@ -3,12 +3,13 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { callTree } from "./calls.js";
 import { whySection } from "./causes.js";
-import { clock, count, duration, moment, number, pretty, took } from "./format.js";
+import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
-import { completeAwakeable, sendSignal } from "./signals.js";
+import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
+import { valueSection } from "./values.js";
 
 const PART = 200;
 const ITEMS = 100;
@@ -82,7 +83,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				title(row),
 				about(row),
 				!row.completed_at && waits(),
-				journal.awaiting.length > 0 && awaited(row, journal.awaiting),
+				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
 				failures(row, journal),
 				lanes.length > SHORT_TIMELINE_LANES && calls.view(),
 				row.completed_at && !journal.journal.length
@@ -101,11 +102,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				lanes.length <= SHORT_TIMELINE_LANES && calls.view(),
 				h(
 					"div.pair",
-					body("Input", input?.detail),
+					valueSection(row, "input", input?.detail),
 					row.completed_at &&
 						(row.completion_failure
 							? h("section", h("h2", "Failure"), h("pre.bad", row.completion_failure), journal.stacktrace && h("pre", trace(journal.stacktrace)))
-							: body("Result", journal.omitted_output_bytes ? `${number(journal.omitted_output_bytes)} bytes, too large to show` : journal.output))
+							: valueSection(row, "output", journal.omitted_output_bytes ? `(${number(journal.omitted_output_bytes)} bytes)` : journal.output))
 				),
 				!seesPayloads() && hiddenPayloads("The input, the result, the log and the stream are"),
 				hasExpired && part("Stream", warning("The stream has expired, and its items were removed: it is retained for stream_retention after completion.")),
@@ -174,20 +175,6 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		const answer = await perform(verb, [row]);
 		const isGone = verb === "purge" && answer && !(await api.invocations(`id = ${api.quote(id)}`)).length;
 		isGone ? go("invocations") : load();
-	}
-
-	function awaited(row, awaiting) {
-		const line = ({ type, id: awakeable, name: signal }) =>
-			h(
-				"li",
-				{ key: awakeable ?? signal },
-				quiet(type),
-				awakeable ? copy(awakeable) : h("b", signal),
-				awakeable
-					? actionButton("call", "Resolve or reject…", () => completeAwakeable(row, awakeable).then(load))
-					: actionButton("call", "Send…", () => sendSignal(row, signal).then(load))
-			);
-		return part("Awaited from outside", h("ul.list", awaiting.map(line)));
 	}
 
 	function about(row) {
@@ -259,10 +246,6 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	/** Renders a traceback with the user's frames highlighted and library frames dimmed. */
 	function trace(text) {
 		return text.split(/(?=^ {2}File )/m).map(piece => h("span", { class: /site-packages|\/lib\/python|holdfast\//.test(piece) ? "quiet" : "own" }, piece));
-	}
-
-	function body(name, text) {
-		return text != null && seesPayloads() && h("section", h("h2", name), h("pre", pretty(text) || "(empty)"));
 	}
 
 	function entries({ journal: all, size }, createdAt) {

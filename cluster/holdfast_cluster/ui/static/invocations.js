@@ -2,7 +2,7 @@
 // pointer.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { DIRECT_MAX, performAsJob, statusesFor } from "./bulk.js";
+import { DIRECT_MAX, performAsJob, performOnAll, statusesFor } from "./bulk.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
 import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateOf } from "./parts.js";
@@ -31,6 +31,7 @@ export default function invocations({ draw, load, go }) {
 		hover = false,
 		chosen = new Map(),
 		isAllChosen = false, // Everything that matches the filter is selected, not only the rows in `chosen`.
+		wholeChoice = 0, // The size of `chosen` after "Select all".
 		live = true,
 		at = -1,
 		counting,
@@ -64,6 +65,8 @@ export default function invocations({ draw, load, go }) {
 				return [name, name === "since" && /^\d+$/.test(value) ? `${value}m` : value];
 			});
 	}
+
+	const parametersFor = verb => [...parameters("status"), ...statusesFor(verb, wanted()).map(name => ["status", name])];
 
 	/** Fetches page `n`, from a known row if possible: an offset is slower, and skips rows after a purge. */
 	function newest(limit, n = 0, [row, from] = starts[n] ?? [{ created_at: anchor }]) {
@@ -299,17 +302,17 @@ export default function invocations({ draw, load, go }) {
 		const asked = String(filter()),
 			rows = event.target.checked ? await newest(DIRECT_MAX + 1) : [];
 		if (asked !== String(filter())) return void (event.target.checked = false); // The rows belong to the previous filter.
-		isAllChosen = rows.length > DIRECT_MAX;
+		isAllChosen = rows.length > DIRECT_MAX || (event.target.checked && !rows.length); // Newer ones may have replaced all that were listed.
 		chosen = new Map(isAllChosen ? [] : rows.map(row => [row.id, row]));
+		wholeChoice = chosen.size;
 		draw();
 	}
 
 	/** Renders the actions on all matching invocations. Each applies to the statuses that allow it. */
 	function bulkOfAll(counts) {
 		const button = verb => {
-			const statuses = statusesFor(verb, wanted()),
-				pairs = [...parameters("status"), ...statuses.map(name => ["status", name])];
-			return statuses.some(name => counts[name]) && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, pairs).then(job => job && reset()));
+			const statuses = statusesFor(verb, wanted());
+			return statuses.some(name => counts[name]) && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, parametersFor(verb)).then(job => job && reset()));
 		};
 		return h(
 			"div.bulk",
@@ -323,12 +326,13 @@ export default function invocations({ draw, load, go }) {
 	function bulk() {
 		const rows = [...chosen.values()],
 			states = new Set(rows.map(stateOf));
+		const act = verb => (rows.length === wholeChoice ? performOnAll(verb, rows, parametersFor(verb)) : perform(verb, rows));
 		const fits = Object.entries(ACTIONS).filter(([, [, allowed]]) => allowed.some(name => states.has(name)));
 		return h(
 			"div.bulk",
 			{ role: "toolbar", label: "Selected", key: "bulk" },
 			h("strong", count(rows.length, "selected", "selected")),
-			fits.map(([verb]) => actionButton("operate", actionLabel(verb, rows.length), () => perform(verb, rows).then(done => done && (chosen.clear(), load())))),
+			fits.map(([verb]) => actionButton("operate", actionLabel(verb, rows.length), () => act(verb).then(done => done && (chosen.clear(), load())))),
 			h("button.plainly", { onclick: () => (chosen.clear(), draw()) }, "Clear")
 		);
 	}

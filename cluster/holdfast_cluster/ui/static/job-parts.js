@@ -13,6 +13,7 @@ export const actionName = job => job.action[0].toUpperCase() + job.action.slice(
 /** Renders a job's state. One that has failures or is held up does not look successful. */
 export function jobState(job) {
 	if (job.state === "completed" && job.failed) return state("failed", "completed with failures");
+	if (job.state === "completed" && job.problem) return state("failed", "gave up");
 	if (job.problem && !job.ended_at_ms) return state("backing-off", "waiting");
 	return state(LOOKS[job.state], job.state);
 }

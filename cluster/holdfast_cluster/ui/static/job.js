@@ -1,6 +1,7 @@
 // One job: its progress, what it selects, and its invocations by result.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { stillMatching } from "./bulk.js";
 import { duration, moment, number } from "./format.js";
 import { actionButton } from "./forms.js";
 import { actionName, cancelJob, jobProgress, selection } from "./job-parts.js";
@@ -62,9 +63,9 @@ export default function job({ parts: [id], load }) {
 							items => ({ result, items }),
 							error => ({ result, items: [], error: error.message })
 						);
-			return { found, listed };
+			return { found, listed, remaining: found.state === "completed" && (await stillMatching(found)) };
 		},
-		view: ({ found, listed }) => [
+		view: ({ found, listed, remaining }) => [
 			head(
 				`${actionName(found)} job`,
 				copy(found.id),
@@ -72,11 +73,13 @@ export default function job({ parts: [id], load }) {
 				!found.ended_at_ms && !found.cancelled_by && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))
 			),
 			jobProgress(found),
+			remaining && h("div", remaining),
 			facts([
 				["Selection", selection(found)],
 				found.services.length > 0 && ["Limited to", found.services.join(", ")],
 				found.deployment && ["Deployment", found.deployment],
 				found.keep_through > 0 && ["Keeps entries through", String(found.keep_through)],
+				found.repeat && ["Repeats", "until none is left"],
 				found.rate && ["Rate", `at most ${found.rate}`],
 				["Started", `${moment(found.created_at_ms)} by ${found.created_by}`],
 				found.cancelled_by && ["Cancelled by", found.cancelled_by],

@@ -4,8 +4,11 @@ import * as api from "./api.js";
 import { duration, pretty } from "./format.js";
 import { InputError, namedValues } from "./forms.js";
 import { copy, head, icon, link, may, quiet, toast, toInvocation, toObject } from "./parts.js";
+import { resolve } from "./schema-form.js";
+import { pauseButton, resumeButton } from "./service-pause.js";
 import { settingsSection } from "./service-settings.js";
 import { serviceStatus, TYPES } from "./services.js";
+import { download } from "./values.js";
 
 /** Parses the headers of a call. Throws InputError for one that the browser would drop, or that the node would replace. */
 function headersOf({ headers, idempotencyKey }) {
@@ -17,12 +20,6 @@ function headersOf({ headers, idempotencyKey }) {
 		if (name === "authorization" || !new Request(".", { headers: [[name, value]] }).headers.has(name)) throw new InputError(`A browser can't set the header ${name}.`);
 	}
 	return Object.fromEntries(pairs);
-}
-
-function download(name, text) {
-	const href = URL.createObjectURL(new Blob([text], { type: "application/json" }));
-	h("a", { href, download: name }).click();
-	URL.revokeObjectURL(href);
 }
 
 export default function service({ parts: [name, wanted], draw, load }) {
@@ -40,12 +37,12 @@ export default function service({ parts: [name, wanted], draw, load }) {
 		title: name,
 		every: 5000,
 		async load() {
-			const requests = [api.service(name), api.settings(name), api.deployments(), api.unfinishedCounts(), api.version()];
-			const [one, settings, deployments, unfinished, node] = await Promise.all(requests);
+			const requests = [api.service(name), api.settings(name), api.deployments(), api.unfinishedCounts(), api.version(), api.stoppedNames()];
+			const [one, settings, deployments, unfinished, node, stopped] = await Promise.all(requests);
 			ingress = node.ingress_endpoint;
-			return { ...one, settings, unfinished, deployment: deployments.find(dp => dp.id === one.deployment_id) };
+			return { ...one, isPaused: stopped.includes(name), settings, unfinished, deployment: deployments.find(dp => dp.id === one.deployment_id) };
 		},
-		view({ ty, documentation, handlers, deployment, revision, settings, unfinished }) {
+		view({ ty, documentation, handlers, deployment, revision, settings, unfinished, isPaused }) {
 			const handler = handlers.find(one => one.name === wanted) ?? handlers[0],
 				schema = handler.input_json_schema;
 			if (!made) [made, value] = [true, schema ? blank(schema, schema) : undefined];
@@ -59,8 +56,9 @@ export default function service({ parts: [name, wanted], draw, load }) {
 					name,
 					quiet(TYPES[ty]),
 					h("span.grow"),
-					serviceStatus(name, deployment, unfinished),
+					serviceStatus(name, deployment, unfinished, isPaused),
 					quiet(`revision ${revision} on ${deployment?.address}`),
+					(isPaused ? resumeButton : pauseButton)(name, load),
 					h("button", { onclick: saveOpenApi }, "OpenAPI")
 				),
 				documentation && h("p.lead", documentation),
@@ -181,21 +179,6 @@ export default function service({ parts: [name, wanted], draw, load }) {
 	function option(which, label, tag, hint) {
 		const control = h(tag, { spellcheck: "false", value: options[which], oninput: event => ((options[which] = event.target.value), draw()) });
 		return h("label.field", h("span", label, hint && h("small", ` ${hint}`)), control);
-	}
-
-	function resolve(schema, root) {
-		let found = schema;
-		if (found.$ref)
-			found = {
-				...found.$ref
-					.slice(2)
-					.split("/")
-					.reduce((at, part) => at?.[part], root),
-				...found,
-				$ref: undefined
-			};
-		const some = (found.anyOf ?? found.oneOf)?.filter(one => one.type !== "null");
-		return some?.length === 1 ? { ...resolve(some[0], root), optional: true } : found;
 	}
 
 	function blank(of, root) {

@@ -10,7 +10,8 @@ export const TYPES = { Service: "service", VirtualObject: "object", Workflow: "w
 const countOf = (unfinished, service, status) => unfinished.reduce((sum, row) => sum + (row.service === service && (!status || row.status === status) ? row.n : 0), 0);
 
 /** Renders the worst condition of a service. It has a tick only if its endpoint is up and no invocation is paused or backs off. */
-export function serviceStatus(service, deployment, unfinished) {
+export function serviceStatus(service, deployment, unfinished, isPaused) {
+	if (isPaused) return state("paused", "service paused");
 	if (deployment?.endpoint.state === "down") return endpointStatus(deployment);
 	for (const status of ["paused", "backing-off"]) {
 		const n = countOf(unfinished, service, status);
@@ -23,8 +24,8 @@ export default function services() {
 	return {
 		title: "Services",
 		every: 5000,
-		load: () => Promise.all([api.services(), api.deployments(), api.unfinishedCounts()]),
-		view([all, deployments, unfinished]) {
+		load: () => Promise.all([api.services(), api.deployments(), api.unfinishedCounts(), api.stoppedNames()]),
+		view([all, deployments, unfinished, stopped]) {
 			if (!all.length) return [head("Services"), empty("No service is registered", "Start a process with handlers, and ", link("deployments", {}, "register its address"), ".")];
 			const line = ({ name, ty, documentation, handlers, deployment_id, revision, public: isPublic }) => {
 				const n = countOf(unfinished, name);
@@ -41,7 +42,8 @@ export default function services() {
 						serviceStatus(
 							name,
 							deployments.find(one => one.id === deployment_id),
-							unfinished
+							unfinished,
+							stopped.includes(name)
 						)
 					),
 					h("div.n", n ? link(`invocations?${UNFINISHED_FILTER}&service=${name}`, {}, `${number(n)} in progress`) : quiet("idle"))

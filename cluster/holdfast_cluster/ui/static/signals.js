@@ -1,7 +1,9 @@
-// The dialogs that send a signal to an invocation, and that resolve or reject an awakeable that it waits for.
+// The dialogs that send a signal to an invocation, that answer its question, and that resolve or reject an awakeable that it waits for.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { checkedJson, commandLine, formDialog, InputError } from "./forms.js";
+import { actionButton, checkedJson, commandLine, formDialog, InputError } from "./forms.js";
+import { copy, part, quiet, until } from "./parts.js";
+import { schemaForm } from "./schema-form.js";
 import { follow } from "./steering.js";
 
 const outcomeFields = ({ outcome }) => [
@@ -16,7 +18,7 @@ const outcomeFields = ({ outcome }) => [
 	},
 	outcome === "reject"
 		? { name: "message", label: "Error message", required: true }
-		: { name: "value", label: "Value", hint: "JSON; empty for none", type: "lines", placeholder: '{"approved": true}' }
+		: { name: "value", label: "Value", hint: "JSON; empty for none. The node can't check its type, and a wrong one raises a terminal error in the handler.", type: "lines" }
 ];
 const rejects = values => values.outcome === "reject";
 const bodyOf = values => (rejects(values) ? values.message : values.value.trim() ? checkedJson("The value", values.value) : undefined);
@@ -41,7 +43,7 @@ export function sendSignal(row, name = "") {
 }
 
 /** Completes the awakeable `id`, which the invocation `row` waits for. */
-export function completeAwakeable(row, id) {
+function completeAwakeable(row, id) {
 	return formDialog({
 		title: `Complete an awakeable of ${row.target}`,
 		explanation: ["The handler that waits for ", h("code", id), " continues. An awakeable is completed only once."],
@@ -49,13 +51,53 @@ export function completeAwakeable(row, id) {
 		confirm: values => (rejects(values) ? "Reject" : "Resolve"),
 		command: values => commandLine("awakeables", values.outcome, id, rejects(values) ? values.message : values.value),
 		async submit(values) {
-			const body = bodyOf(values);
-			// The node accepts and ignores a second completion, which would look like a success.
-			const { awaiting } = await api.journal(row.id, 0, 1);
-			if (!awaiting.some(one => one.id === id)) throw new InputError("Nothing was sent: the invocation does not wait for this awakeable any more.");
-			await api.completeAwakeable(id, rejects(values), body);
+			await sendOutcome(row, id, rejects(values), bodyOf(values));
 			return values.outcome;
 		},
 		result: (outcome, update) => follow([row.id], h("p", `The awakeable was ${outcome === "reject" ? "rejected" : "resolved"}.`), update)
 	});
+}
+
+async function sendOutcome(row, id, isRejection, body) {
+	// The node accepts and ignores a second completion, which would look like a success.
+	const { awaiting } = await api.journal(row.id, 0, 1);
+	if (!awaiting.some(one => one.id === id)) throw new InputError("Nothing was sent: the invocation does not wait for this awakeable any more.");
+	await api.completeAwakeable(id, isRejection, body);
+}
+
+/** Answers or declines a question of `ctx.ask`. The node checks the answer against the whole schema. */
+function answerQuestion(row, id, question) {
+	const form = schemaForm("Answer", question.schema);
+	return formDialog({
+		title: `${row.target} asks`,
+		explanation: h("b.question", question.message),
+		fields: ({ declines }) => [
+			...(declines ? [{ name: "reason", label: "Reason", required: true }] : form.fields),
+			{ name: "declines", type: "checkbox", label: "Decline to answer", hint: "The handler gets the error Unanswered." }
+		],
+		confirm: ({ declines }) => (declines ? "Decline" : "Answer"),
+		async submit(values) {
+			await sendOutcome(row, id, values.declines, values.declines ? values.reason : form.json(values));
+			return values.declines ? "declined" : "answered";
+		},
+		result: (outcome, update) => follow([row.id], h("p", `The question was ${outcome}.`), update)
+	});
+}
+
+/** Renders what the invocation `row` awaits from outside. `load` is called after an action. */
+export function awaited(row, awaiting, load) {
+	const button = (label, open, props) => actionButton("call", label, () => open().then(load), props);
+	function line({ type, id, name, question }) {
+		if (!id) return [quiet(type), h("b", name), button("Send…", () => sendSignal(row, name))];
+		if (!question) return [quiet(type), copy(id), button("Resolve or reject…", () => completeAwakeable(row, id))];
+		const expiry = question.expires_at && quiet("expires ", until(question.expires_at));
+		return [quiet("question"), h("b.question", question.message), expiry, button("Answer…", () => answerQuestion(row, id, question), { class: "primary" })];
+	}
+	return part(
+		"Awaited from outside",
+		h(
+			"ul.list",
+			awaiting.map(one => h("li", { key: one.id ?? one.name }, line(one)))
+		)
+	);
 }

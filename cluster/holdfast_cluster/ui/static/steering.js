@@ -28,8 +28,11 @@ const FAILURES_SHOWN = 3;
 const needsConfirmation = (verb, n) => n > 1 || verb !== "pause";
 export const actionLabel = (verb, n, word = ACTIONS[verb][0]) => word + (needsConfirmation(verb, n) ? "…" : "");
 
-/** Previews an action on `rows`, performs it, and shows what happened. Resolves to the node's response, or null. */
-export async function perform(verb, rows) {
+/**
+ * Previews an action on `rows`, performs it, and shows what happened. Resolves to the node's response, or null.
+ * `remainder` is optional and async. It renders what is left to do afterwards, if anything is.
+ */
+export async function perform(verb, rows, remainder) {
 	const [word, states, explanation, past] = ACTIONS[verb];
 	const fit = rows.filter(row => states.includes(stateOf(row))),
 		ids = fit.map(row => row.id);
@@ -53,12 +56,12 @@ export async function perform(verb, rows) {
 		danger: ["kill", "purge", "cancel"].includes(verb),
 		command: ({ deployment, journal_only }) =>
 			commandLine("invocations", verb.replace("-as-new", ""), ids.length === 1 ? ids : "ID...", deployment && ["--on", deployment], journal_only && "--journal-only"),
-		submit: ({ deployment, journal_only }) => api.act(journal_only ? "purge-journal" : verb, ids, deployment),
-		result({ succeeded, failed }, update) {
+		submit: async ({ deployment, journal_only }) => ({ ...(await api.act(journal_only ? "purge-journal" : verb, ids, deployment)), left: await remainder?.() }),
+		result({ succeeded, failed, left }, update) {
 			const summary = `${past} ${count(succeeded.length, "invocation")}.`;
 			const isFinal = verb === "kill" || verb === "purge";
-			if (isFinal && !failed.length) return toast(summary);
-			const report = [h("p", summary), refusals(failed)];
+			if (isFinal && !failed.length && !left) return toast(summary);
+			const report = [h("p", summary), left, refusals(failed)];
 			return isFinal || !succeeded.length
 				? report
 				: follow(

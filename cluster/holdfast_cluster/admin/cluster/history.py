@@ -1,0 +1,52 @@
+"""Adds up the recent history of all nodes, and determines what it lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import NamedTuple
+
+from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.metrics.history import RINGS, Point, merged
+from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_cluster.security.caller import Caller
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import local_name
+
+HISTORY_OF_NODE = "HistoryOfNode"
+
+
+class ClusterHistory(NamedTuple):
+    step_ms: int
+    points: list[Point]
+    handlers: dict[str, Point]
+    missing_nodes: list[str]
+    """The nodes that may have run within the period, and did not answer."""
+    counted_since_ms: dict[str, int]
+    """The nodes that have started within the period, with that time."""
+
+
+async def cluster_history(node: AdminNode, others: NodeRequests | None, minutes: int, caller: Caller) -> ClusterHistory:
+    """Raises InvalidRequest."""
+    if minutes not in RINGS:
+        raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
+    rings, statuses = await asyncio.gather(
+        ask_other_nodes(node, others, HISTORY_OF_NODE, str(minutes).encode()),
+        ask_other_nodes(node, others, STATUS_OF_NODE),
+    )
+    encoded, started_ms = [node.history.encoded(minutes)], {node.name: node.started_at_ms}
+    for name, ring in rings.items():
+        if ring is not None and (status := statuses.get(name)) is not None:
+            encoded.append(ring)
+            started_ms[name] = pb.StatusResponse.FromString(status).started_at_ms
+    step_ms, points, handlers = merged(minutes, encoded, time.time(), caller.covers)
+    first_ms, rows = points[0].at, () if node.metadata is None else node.metadata.view.nodes.values()
+    expected = {row.name for row in rows if row.alive or row.since_ms > first_ms}
+    return ClusterHistory(
+        step_ms=step_ms,
+        points=points,
+        handlers={local_name(name): total for name, total in handlers.items()},
+        missing_nodes=sorted(expected - started_ms.keys()),
+        counted_since_ms={name: at_ms for name, at_ms in sorted(started_ms.items()) if at_ms > first_ms},
+    )

@@ -527,13 +527,15 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
         return await self.cluster.configure(request)
 
     @operation(ADMINISTER, rest="POST /cluster/pause")
-    async def PauseCluster(self, request: pb.ClusterPauseRequest) -> pb.ClusterPauseResponse:
+    async def PauseCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
         """Stop starting handlers and firing timers in the whole cluster."""
+        _check_no_namespace(caller)
         return await set_cluster_paused(self._node, paused=True)
 
     @operation(ADMINISTER, rest="POST /cluster/resume")
-    async def ResumeCluster(self, request: pb.ClusterPauseRequest) -> pb.ClusterPauseResponse:
+    async def ResumeCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
         """Start the invocations, timers and schedules of a paused cluster."""
+        _check_no_namespace(caller)
         return await set_cluster_paused(self._node, paused=False)
 
     @operation(ADMINISTER, rest="PATCH /cluster/partitions/{partition}/placement")
@@ -702,6 +704,12 @@ async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryRespo
 def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None) -> None:
     if not confirmed.done():
         confirmed.set_result(error)
+
+
+def _check_no_namespace(caller: Caller) -> None:
+    """Raise InvalidRequest if the caller may believe that it pauses or resumes one namespace."""
+    if caller.namespace:
+        raise InvalidRequest(caller.needs_no_namespace("the pause"))
 
 
 def _check_filter(request: Message, name: str) -> None:

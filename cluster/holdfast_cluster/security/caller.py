@@ -93,6 +93,9 @@ class Caller(msgspec.Struct, frozen=True):
             return self.needs_all_services(what)
         return f"{self._allowed_namespaces()}; {what} belongs to the whole cluster"
 
+    def needs_no_namespace(self, what: str) -> str:
+        return f"{what} applies to the whole cluster, not only to {self.namespace!r}; name no namespace, or default"
+
     def needs_payloads(self, what: str) -> str:
         return f"{what} is hidden from the token {self.name!r}, whose role sees no payloads"
 

@@ -181,7 +181,7 @@ export const forgetSource = (name, dry_run) => rest("POST", "sources/forget", { 
 export const backup = () => rest("GET", "backup");
 export const flushBackup = id => rest("POST", "backup/flush", { id });
 
-export const controlCluster = verb => rest("POST", `cluster/${verb}`, {}, 60);
+export const controlCluster = async verb => (await request("POST", `api/cluster/${verb}`, "{}", 60, { "holdfast-namespace": "default" })).document;
 export const setNodeState = (node, state, force) => rest("PUT", `cluster/nodes/${part(node)}/state`, { state, force }, 60);
 export const setReplication = replication => rest("PATCH", "cluster/settings", { replication });
 export const placePartition = (number, placement) => rest("PATCH", `cluster/partitions/${number}/placement`, placement);

@@ -171,7 +171,10 @@ export default function service({ parts: [name, wanted], draw, load }) {
 					),
 				h("span.grow"),
 				keyed && key && link(toObject(name, key), { class: "quiet" }, "State of this key"),
-				copy(`curl ${ingress}${path}${body === null ? "" : ` --json '${body.replaceAll("'", "'\\''")}'`}`, "Copy as curl")
+				copy(
+					`curl ${ingress}${path}${api.NAMESPACE ? ` -H 'holdfast-namespace: ${api.NAMESPACE}'` : ""}${body === null ? "" : ` --json '${body.replaceAll("'", "'\\''")}'`}`,
+					"Copy as curl"
+				)
 			)
 		);
 	}

@@ -22,6 +22,7 @@ from typing import BinaryIO
 import grpc
 
 from holdfast_proto import admin_pb2, admin_pb2_grpc
+from holdfast_proto.namespaces import NAMESPACE_HEADER
 
 PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
@@ -155,14 +156,17 @@ def wait_until_healthy(node: Process, port: int, *, services: int = 0) -> None:
         time.sleep(0.05)
 
 
-def register(node_address: str, app_address: str) -> admin_pb2.RegisterDeploymentResponse:
+def register(node_address: str, app_address: str, namespace: str | None = None) -> admin_pb2.RegisterDeploymentResponse:
     """Register the app, as ``holdfast deployments register`` does, retrying until it responds."""
     request = admin_pb2.RegisterDeploymentRequest(address=app_address)
+    metadata = () if namespace is None else ((NAMESPACE_HEADER, namespace),)
     deadline = time.monotonic() + READY_SECONDS_MAX
     with grpc.insecure_channel(node_address) as channel:
         while True:
             try:
-                return admin_pb2_grpc.AdminStub(channel).RegisterDeployment(request, timeout=10, wait_for_ready=True)
+                return admin_pb2_grpc.AdminStub(channel).RegisterDeployment(
+                    request, timeout=10, wait_for_ready=True, metadata=metadata
+                )
             except grpc.RpcError:
                 if time.monotonic() > deadline:
                     raise

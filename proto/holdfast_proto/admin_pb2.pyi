@@ -2754,6 +2754,8 @@ class Job(_message.Message):
         PURGE: Job._Action.ValueType  # 6
         PURGE_JOURNAL: Job._Action.ValueType  # 7
         RESET: Job._Action.ValueType  # 8
+        DELETE_NAMESPACE: Job._Action.ValueType  # 20
+        """Only through DeleteNamespace. The job counts what it has deleted, and has no items."""
 
     class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
     ACTION_UNSPECIFIED: Job.Action.ValueType  # 0
@@ -2765,6 +2767,8 @@ class Job(_message.Message):
     PURGE: Job.Action.ValueType  # 6
     PURGE_JOURNAL: Job.Action.ValueType  # 7
     RESET: Job.Action.ValueType  # 8
+    DELETE_NAMESPACE: Job.Action.ValueType  # 20
+    """Only through DeleteNamespace. The job counts what it has deleted, and has no items."""
 
     class _State:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -2803,6 +2807,7 @@ class Job(_message.Message):
     FROM_STEP_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     REPEAT_FIELD_NUMBER: _builtins.int
+    DELETED_NAMESPACE_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
@@ -2824,6 +2829,7 @@ class Job(_message.Message):
     from_step: _builtins.str
     force: _builtins.bool
     repeat: _builtins.bool
+    deleted_namespace: _builtins.str
     rate: _builtins.str
     state: Global___Job.State.ValueType
     problem: _builtins.str
@@ -2863,6 +2869,7 @@ class Job(_message.Message):
         from_step: _builtins.str = ...,
         force: _builtins.bool = ...,
         repeat: _builtins.bool = ...,
+        deleted_namespace: _builtins.str | None = ...,
         rate: _builtins.str = ...,
         state: Global___Job.State.ValueType = ...,
         problem: _builtins.str = ...,
@@ -2878,12 +2885,17 @@ class Job(_message.Message):
         ended_at_ms: _builtins.int = ...,
         namespace: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_namespace", b"_namespace", "filter", b"filter", "namespace", b"namespace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deleted_namespace", b"_deleted_namespace", "_namespace", b"_namespace", "deleted_namespace", b"deleted_namespace", "filter", b"filter", "namespace", b"namespace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_namespace", b"_namespace", "action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "namespace", b"namespace", "problem", b"problem", "rate", b"rate", "repeat", b"repeat", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deleted_namespace", b"_deleted_namespace", "_namespace", b"_namespace", "action", b"action", "cancelled_by", b"cancelled_by", "created_at_ms", b"created_at_ms", "created_by", b"created_by", "deleted_namespace", b"deleted_namespace", "deployment", b"deployment", "done", b"done", "ended_at_ms", b"ended_at_ms", "failed", b"failed", "failures", b"failures", "filter", b"filter", "force", b"force", "from_step", b"from_step", "id", b"id", "keep_through", b"keep_through", "namespace", b"namespace", "problem", b"problem", "rate", b"rate", "repeat", b"repeat", "services", b"services", "skipped", b"skipped", "state", b"state", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__deleted_namespace: _TypeAlias = _typing.Literal["deleted_namespace"]  # noqa: Y015
+    _WhichOneofArgType__deleted_namespace: _TypeAlias = _typing.Literal["_deleted_namespace", b"_deleted_namespace"]  # noqa: Y015
     _WhichOneofReturnType__namespace: _TypeAlias = _typing.Literal["namespace"]  # noqa: Y015
     _WhichOneofArgType__namespace: _TypeAlias = _typing.Literal["_namespace", b"_namespace"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deleted_namespace) -> _WhichOneofReturnType__deleted_namespace | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__namespace) -> _WhichOneofReturnType__namespace | None: ...
 
 Global___Job: _TypeAlias = Job  # noqa: Y015
@@ -2947,6 +2959,261 @@ class JobItem(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobItem: _TypeAlias = JobItem  # noqa: Y015
+
+@_typing.final
+class ListNamespacesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListNamespacesRequest: _TypeAlias = ListNamespacesRequest  # noqa: Y015
+
+@_typing.final
+class ListNamespacesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    MISSING_PARTITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___Namespace]: ...
+    @_builtins.property
+    def missing_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their leaders did not answer, so the usage lacks their part."""
+
+    def __init__(
+        self,
+        *,
+        namespaces: _abc.Iterable[Global___Namespace] | None = ...,
+        missing_partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_partitions", b"missing_partitions", "namespaces", b"namespaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListNamespacesResponse: _TypeAlias = ListNamespacesResponse  # noqa: Y015
+
+@_typing.final
+class Namespace(_message.Message):
+    """A token that is limited to services gets only the name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    BACKLOG_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    EXPORTS_FIELD_NUMBER: _builtins.int
+    DELETION_JOB_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    services: _builtins.int
+    running: _builtins.int
+    """Attempts that hold a slot, in all partitions."""
+    backlog: _builtins.int
+    """New invocations from clients that are queued, in all partitions."""
+    jobs: _builtins.int
+    """Jobs that have not ended."""
+    deletion_job: _builtins.str
+    """Set while the namespace is being deleted."""
+    @_builtins.property
+    def quotas(self) -> Global___NamespaceQuotas: ...
+    @_builtins.property
+    def exports(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceExport]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        services: _builtins.int = ...,
+        running: _builtins.int = ...,
+        backlog: _builtins.int = ...,
+        jobs: _builtins.int = ...,
+        quotas: Global___NamespaceQuotas | None = ...,
+        exports: _abc.Iterable[Global___ServiceExport] | None = ...,
+        deletion_job: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "deletion_job", b"deletion_job", "exports", b"exports", "jobs", b"jobs", "name", b"name", "quotas", b"quotas", "running", b"running", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Namespace: _TypeAlias = Namespace  # noqa: Y015
+
+@_typing.final
+class NamespaceQuotas(_message.Message):
+    """0 stands for no quota."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_PER_PARTITION_FIELD_NUMBER: _builtins.int
+    BACKLOG_PER_PARTITION_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    running_per_partition: _builtins.int
+    """Further attempts wait."""
+    backlog_per_partition: _builtins.int
+    """Further calls from clients are refused."""
+    jobs: _builtins.int
+    """Further jobs are refused, except an administrator's."""
+    def __init__(
+        self,
+        *,
+        running_per_partition: _builtins.int = ...,
+        backlog_per_partition: _builtins.int = ...,
+        jobs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_per_partition", b"backlog_per_partition", "jobs", b"jobs", "running_per_partition", b"running_per_partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamespaceQuotas: _TypeAlias = NamespaceQuotas  # noqa: Y015
+
+@_typing.final
+class SetNamespaceQuotasRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RUNNING_PER_PARTITION_FIELD_NUMBER: _builtins.int
+    BACKLOG_PER_PARTITION_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    running_per_partition: _builtins.int
+    backlog_per_partition: _builtins.int
+    jobs: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        running_per_partition: _builtins.int | None = ...,
+        backlog_per_partition: _builtins.int | None = ...,
+        jobs: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_per_partition", b"_backlog_per_partition", "_jobs", b"_jobs", "_running_per_partition", b"_running_per_partition", "backlog_per_partition", b"backlog_per_partition", "jobs", b"jobs", "running_per_partition", b"running_per_partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_per_partition", b"_backlog_per_partition", "_jobs", b"_jobs", "_running_per_partition", b"_running_per_partition", "backlog_per_partition", b"backlog_per_partition", "jobs", b"jobs", "name", b"name", "running_per_partition", b"running_per_partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__backlog_per_partition: _TypeAlias = _typing.Literal["backlog_per_partition"]  # noqa: Y015
+    _WhichOneofArgType__backlog_per_partition: _TypeAlias = _typing.Literal["_backlog_per_partition", b"_backlog_per_partition"]  # noqa: Y015
+    _WhichOneofReturnType__jobs: _TypeAlias = _typing.Literal["jobs"]  # noqa: Y015
+    _WhichOneofArgType__jobs: _TypeAlias = _typing.Literal["_jobs", b"_jobs"]  # noqa: Y015
+    _WhichOneofReturnType__running_per_partition: _TypeAlias = _typing.Literal["running_per_partition"]  # noqa: Y015
+    _WhichOneofArgType__running_per_partition: _TypeAlias = _typing.Literal["_running_per_partition", b"_running_per_partition"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backlog_per_partition) -> _WhichOneofReturnType__backlog_per_partition | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__jobs) -> _WhichOneofReturnType__jobs | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__running_per_partition) -> _WhichOneofReturnType__running_per_partition | None: ...
+
+Global___SetNamespaceQuotasRequest: _TypeAlias = SetNamespaceQuotasRequest  # noqa: Y015
+
+@_typing.final
+class ServiceExport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    to: _builtins.str
+    """The namespace whose handlers may call it."""
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        to: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "to", b"to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceExport: _TypeAlias = ServiceExport  # noqa: Y015
+
+@_typing.final
+class NamespaceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamespaceRequest: _TypeAlias = NamespaceRequest  # noqa: Y015
+
+@_typing.final
+class NamespaceContents(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COUNTS_FIELD_NUMBER: _builtins.int
+    UNFINISHED_INVOCATIONS_FIELD_NUMBER: _builtins.int
+    EXPORTS_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    unfinished_invocations: _builtins.int
+    is_partial: _builtins.bool
+    """The time for counting ran out, so there may be more."""
+    @_builtins.property
+    def counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By kind, such as "invocations". Kinds of which there is nothing are left out."""
+
+    @_builtins.property
+    def exports(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceExport]:
+        """Other namespaces may depend on these."""
+
+    def __init__(
+        self,
+        *,
+        counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        unfinished_invocations: _builtins.int = ...,
+        exports: _abc.Iterable[Global___ServiceExport] | None = ...,
+        is_partial: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "exports", b"exports", "is_partial", b"is_partial", "unfinished_invocations", b"unfinished_invocations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamespaceContents: _TypeAlias = NamespaceContents  # noqa: Y015
 
 @_typing.final
 class JobRequest(_message.Message):

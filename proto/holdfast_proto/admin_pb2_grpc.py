@@ -189,6 +189,36 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ListJobItemsRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ListJobItemsResponse.FromString,
                 _registered_method=True)
+        self.ListNamespaces = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListNamespaces',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListNamespacesResponse.FromString,
+                _registered_method=True)
+        self.SetNamespaceQuotas = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/SetNamespaceQuotas',
+                request_serializer=holdfast__proto_dot_admin__pb2.SetNamespaceQuotasRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.NamespaceQuotas.FromString,
+                _registered_method=True)
+        self.ExportService = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ExportService',
+                request_serializer=holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+                _registered_method=True)
+        self.UnexportService = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/UnexportService',
+                request_serializer=holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+                _registered_method=True)
+        self.PreviewNamespaceDeletion = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/PreviewNamespaceDeletion',
+                request_serializer=holdfast__proto_dot_admin__pb2.NamespaceRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.NamespaceContents.FromString,
+                _registered_method=True)
+        self.DeleteNamespace = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/DeleteNamespace',
+                request_serializer=holdfast__proto_dot_admin__pb2.NamespaceRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.Job.FromString,
+                _registered_method=True)
         self.ListAuditRecords = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ListAuditRecords',
                 request_serializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
@@ -571,6 +601,46 @@ class AdminServicer(object):
 
     def ListJobItems(self, request, context):
         """Lists a job's invocations, each with the result of the action.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListNamespaces(self, request, context):
+        """Lists the namespaces that the token allows, with their usage, quotas and exports.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetNamespaceQuotas(self, request, context):
+        """Changes the quotas that the request has, and returns all.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportService(self, request, context):
+        """Lets the handlers of another namespace call a service of the request's namespace.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnexportService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewNamespaceDeletion(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteNamespace(self, request, context):
+        """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -972,6 +1042,36 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListJobItems,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ListJobItemsRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ListJobItemsResponse.SerializeToString,
+            ),
+            'ListNamespaces': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListNamespaces,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListNamespacesRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListNamespacesResponse.SerializeToString,
+            ),
+            'SetNamespaceQuotas': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetNamespaceQuotas,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.SetNamespaceQuotasRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.NamespaceQuotas.SerializeToString,
+            ),
+            'ExportService': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportService,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+            ),
+            'UnexportService': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnexportService,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+            ),
+            'PreviewNamespaceDeletion': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewNamespaceDeletion,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.NamespaceRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.NamespaceContents.SerializeToString,
+            ),
+            'DeleteNamespace': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteNamespace,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.NamespaceRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.Job.SerializeToString,
             ),
             'ListAuditRecords': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAuditRecords,
@@ -1986,6 +2086,168 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ListJobItems',
             holdfast__proto_dot_admin__pb2.ListJobItemsRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ListJobItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListNamespaces(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListNamespaces',
+            holdfast__proto_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListNamespacesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetNamespaceQuotas(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/SetNamespaceQuotas',
+            holdfast__proto_dot_admin__pb2.SetNamespaceQuotasRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.NamespaceQuotas.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ExportService',
+            holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnexportService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/UnexportService',
+            holdfast__proto_dot_admin__pb2.ServiceExport.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ServiceExport.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewNamespaceDeletion(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/PreviewNamespaceDeletion',
+            holdfast__proto_dot_admin__pb2.NamespaceRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.NamespaceContents.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteNamespace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/DeleteNamespace',
+            holdfast__proto_dot_admin__pb2.NamespaceRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.Job.FromString,
             options,
             channel_credentials,
             insecure,

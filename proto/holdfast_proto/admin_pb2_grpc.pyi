@@ -89,6 +89,16 @@ class AdminStub:
     """Asks a job to stop. What it has done is not undone."""
     ListJobItems: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobItemsRequest, _admin_pb2.ListJobItemsResponse]
     """Lists a job's invocations, each with the result of the action."""
+    ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
+    """Lists the namespaces that the token allows, with their usage, quotas and exports."""
+    SetNamespaceQuotas: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetNamespaceQuotasRequest, _admin_pb2.NamespaceQuotas]
+    """Changes the quotas that the request has, and returns all."""
+    ExportService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServiceExport, _admin_pb2.ServiceExport]
+    """Lets the handlers of another namespace call a service of the request's namespace."""
+    UnexportService: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServiceExport, _admin_pb2.ServiceExport]
+    PreviewNamespaceDeletion: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NamespaceRequest, _admin_pb2.NamespaceContents]
+    DeleteNamespace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NamespaceRequest, _admin_pb2.Job]
+    """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled."""
     ListAuditRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]
     """Lists the changes that operators have requested, the newest first."""
     ListState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]
@@ -213,6 +223,16 @@ class AdminAsyncStub(AdminStub):
     """Asks a job to stop. What it has done is not undone."""
     ListJobItems: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobItemsRequest, _admin_pb2.ListJobItemsResponse]  # type: ignore[assignment]
     """Lists a job's invocations, each with the result of the action."""
+    ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
+    """Lists the namespaces that the token allows, with their usage, quotas and exports."""
+    SetNamespaceQuotas: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetNamespaceQuotasRequest, _admin_pb2.NamespaceQuotas]  # type: ignore[assignment]
+    """Changes the quotas that the request has, and returns all."""
+    ExportService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServiceExport, _admin_pb2.ServiceExport]  # type: ignore[assignment]
+    """Lets the handlers of another namespace call a service of the request's namespace."""
+    UnexportService: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServiceExport, _admin_pb2.ServiceExport]  # type: ignore[assignment]
+    PreviewNamespaceDeletion: _aio.UnaryUnaryMultiCallable[_admin_pb2.NamespaceRequest, _admin_pb2.NamespaceContents]  # type: ignore[assignment]
+    DeleteNamespace: _aio.UnaryUnaryMultiCallable[_admin_pb2.NamespaceRequest, _admin_pb2.Job]  # type: ignore[assignment]
+    """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled."""
     ListAuditRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]  # type: ignore[assignment]
     """Lists the changes that operators have requested, the newest first."""
     ListState: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]  # type: ignore[assignment]
@@ -520,6 +540,52 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListJobItemsResponse, _abc.Awaitable[_admin_pb2.ListJobItemsResponse]]:
         """Lists a job's invocations, each with the result of the action."""
+
+    @_abc_1.abstractmethod
+    def ListNamespaces(
+        self,
+        request: _admin_pb2.ListNamespacesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListNamespacesResponse, _abc.Awaitable[_admin_pb2.ListNamespacesResponse]]:
+        """Lists the namespaces that the token allows, with their usage, quotas and exports."""
+
+    @_abc_1.abstractmethod
+    def SetNamespaceQuotas(
+        self,
+        request: _admin_pb2.SetNamespaceQuotasRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.NamespaceQuotas, _abc.Awaitable[_admin_pb2.NamespaceQuotas]]:
+        """Changes the quotas that the request has, and returns all."""
+
+    @_abc_1.abstractmethod
+    def ExportService(
+        self,
+        request: _admin_pb2.ServiceExport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ServiceExport, _abc.Awaitable[_admin_pb2.ServiceExport]]:
+        """Lets the handlers of another namespace call a service of the request's namespace."""
+
+    @_abc_1.abstractmethod
+    def UnexportService(
+        self,
+        request: _admin_pb2.ServiceExport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ServiceExport, _abc.Awaitable[_admin_pb2.ServiceExport]]: ...
+
+    @_abc_1.abstractmethod
+    def PreviewNamespaceDeletion(
+        self,
+        request: _admin_pb2.NamespaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.NamespaceContents, _abc.Awaitable[_admin_pb2.NamespaceContents]]: ...
+
+    @_abc_1.abstractmethod
+    def DeleteNamespace(
+        self,
+        request: _admin_pb2.NamespaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.Job, _abc.Awaitable[_admin_pb2.Job]]:
+        """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled."""
 
     @_abc_1.abstractmethod
     def ListAuditRecords(

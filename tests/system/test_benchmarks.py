@@ -239,3 +239,9 @@ def test_neighbours_prints_the_figures_of_both_parts() -> None:
     assert 0.2 <= row["sleep_median_seconds"] <= row["sleep_longest_seconds"]
     assert 0 < row["small_call_median_seconds"] <= row["small_call_p99_seconds"]
     assert row["small_calls_refused"] == 0
+
+
+def test_namespaces_prints_the_latency_with_and_without_a_flood() -> None:
+    ((row,), _) = run_benchmark("namespaces --seconds 4 --services 3 --rate 200 --connections 4")
+    assert row["flood_accepted_per_second"] > 0
+    assert 0 < row["median_beside_flood_ms"] <= row["p99_beside_flood_ms"]

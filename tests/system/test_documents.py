@@ -71,8 +71,8 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
             (work / "handlers.py").write_text(handlers(document) + SERVE)
             site.start_endpoint(str(work / "handlers.py"))
     for block in filter(is_worker, blocks(document)):
-        variable, _, *arguments = block.text.replace(":8081", f":{site.port + 1}").split()
-        environment = dict([variable.split("=")])
+        variables, rest = block.text.replace(":8081", f":{site.port + 1}").split(" python ")
+        environment, arguments = dict(each.split("=") for each in variables.split()), rest.split()
         process = processes.Process("worker", [sys.executable, *arguments], work / "worker.log", environment, work)
         process.start()
         started.append(process)
@@ -81,7 +81,7 @@ def start(document: Path, site: Site, work: Path) -> list[processes.Process]:
 
 
 def is_worker(block: Block) -> bool:
-    """Return whether the block is ``HOLDFAST_CONNECT=ADDRESS python ARGUMENTS``."""
+    """Return whether the block is ``HOLDFAST_CONNECT=ADDRESS [VARIABLE=VALUE ...] python ARGUMENTS``."""
     return block.mark == "background" and block.text.startswith("HOLDFAST_CONNECT=")
 
 

@@ -17,7 +17,7 @@ from holdfast_cluster.routing.admin_error import (
 )
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.model.action import InvocationCompleted, Reply
+from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import Command
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 
@@ -54,6 +54,9 @@ async def submit_commands(
             processor.submit(command_of(requests[-1]), *([applied] if applied else []))
         async with asyncio.timeout(seconds_max):
             await waiter.done
+        for reply in waiter.replies.values():
+            if reply.outcome is Outcome.NAMESPACE_CLOSED:
+                raise Refused(reply.detail)
         return [waiter.replies[request] for request in requests]
     except TimeoutError:
         raise Unavailable(

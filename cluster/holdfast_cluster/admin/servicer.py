@@ -63,9 +63,11 @@ from holdfast_cluster.admin.invocations.steering import (
 )
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_detail
 from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
-from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, JobRpcs
+from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
 from holdfast_cluster.admin.limits import pause_service, resume_service, set_limit
+from holdfast_cluster.admin.namespaces.rpcs import NamespaceRpcs
+from holdfast_cluster.admin.namespaces.steps import NAMESPACE_STEP, NamespaceSteps
 from holdfast_cluster.admin.node_requests import check_started
 from holdfast_cluster.admin.operations import (
     Audit,
@@ -143,7 +145,7 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
-class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
+class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
     _node: ServedNode
@@ -178,6 +180,7 @@ class AdminServicer(DeploymentRpcs, JobRpcs, AuditRpcs, WaitRpcs):
             WORKERS_OF_NODE: self._serve_workers,
             STEER_BATCH: self._serve_steer_batch,
             JOB_STEP: job_parts.serve,
+            NAMESPACE_STEP: NamespaceSteps(node).serve,
             CHANGE_JOB: self.serve_job_change,
             STORE_AUDIT: self.audit_table.serve,
             PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),

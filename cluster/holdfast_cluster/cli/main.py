@@ -40,6 +40,7 @@ COMMANDS = {
     "services": Entry("services.commands", "List, describe and configure services."),
     "deployments": Entry("services.deployments", "Register, list, describe, move and remove deployments."),
     "workers": Entry("services.workers", "List workers and their versions, and roll back to a version."),
+    "namespaces": Entry("services.namespaces", "List namespaces, set their quotas and exports, and delete them."),
     "state": Entry("data.state", "Read and edit the state of virtual objects and workflows."),
     "sql": Entry("data.sql", "Query the cluster with SQL."),
     "awakeables": Entry("invocations.awakeables", "Complete awakeables that handlers wait for."),

@@ -34,7 +34,7 @@ from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_partition_processor.leader.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
-from holdfast_partition_processor.model.ids import record_fresh_id
+from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import qualify
 
@@ -134,7 +134,9 @@ class IngestStream:
         name = producer.encode()
         if not 0 < len(name) <= PRODUCER_NAME_BYTES_MAX:
             raise bad_request(f"producer must have 1 to {PRODUCER_NAME_BYTES_MAX} bytes, not {len(name)}")
-        key = sha256(qualify(self._caller.namespace, producer).encode()).digest()[:PRODUCER_BYTES]
+        suffix = producer_suffix(self._caller.namespace)
+        digest = sha256(qualify(self._caller.namespace, producer).encode()).digest()
+        key = digest[: PRODUCER_BYTES - len(suffix)] + suffix
         if self._producer not in (b"", key):
             raise bad_request(f"producer {producer!r} differs from the stream's first; a stream has one producer")
         self._producer, self._producer_name = key, producer

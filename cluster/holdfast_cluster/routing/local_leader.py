@@ -251,6 +251,9 @@ class LocalLeader(RequestHolder):
     def replied(self, request: Request, reply: Reply) -> None:
         """Handle the reply that applying the request's command produced: respond, or wait for the result."""
         question, request.number = request.question, 0
+        if reply.detail and reply.outcome is Outcome.NAMESPACE_CLOSED:
+            self._refuse(request, IngressError(410, reply.detail))
+            return
         if isinstance(question, Submit):
             if type(question.command) is PublishEvent and reply.outcome is Outcome.DONE:
                 self._send_receipt(request, question.command, reply)

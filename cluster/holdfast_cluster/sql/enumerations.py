@@ -54,7 +54,7 @@ ENUMERATIONS: dict[tuple[str, str], tuple[str, ...]] = {
     ("sys_invocation", "status"): ("ready", *dict.fromkeys(LIVE_STATUS.values())),
     ("sys_invocation_status", "status"): tuple(dict.fromkeys(STORED_STATUS.values())),
     ("sys_service", "ty"): _INVOCATION_ENUMERATIONS["target_service_ty"],
-    ("jobs", "action"): tuple(name.lower() for name in ACTIONS),
+    ("jobs", "action"): (*(name.lower() for name in ACTIONS), "delete_namespace"),
     ("jobs", "state"): tuple(each.name.lower() for each in JobState),
     ("audit_log", "outcome"): tuple(each.name.lower() for each in AuditOutcome),
     ("sys_logs", "level"): ("debug", "info", "warning", "error", "critical", "level N"),

@@ -49,7 +49,17 @@ class ApplyContext:
     """
 
     __slots__ = (
-        "actions", "format", "freed", "index", "limit_rules", "now_ms", "partition", "partitions", "queue", "storage",
+        "actions",
+        "closed",
+        "format",
+        "freed",
+        "index",
+        "limit_rules",
+        "now_ms",
+        "partition",
+        "partitions",
+        "queue",
+        "storage",
     )  # fmt: skip
 
     def __init__(
@@ -72,6 +82,8 @@ class ApplyContext:
         self.queue: deque[Message | Effects] = deque()
         self.freed: dict[bytes, None] = {}
         """The ids of limits that may be able to grant a permit to a waiter; see `permits.serve_freed_limits`."""
+        self.closed: tuple[str, ...] = ()
+        """The namespaces that are being deleted; see `namespaces.deletion`."""
         self.limit_rules: RuleBook | None = None
         """The rules in the partition's tables; None until an entry of format 3 has brought them."""
 

@@ -79,6 +79,7 @@ from holdfast_partition_processor.machine.limits.permits import (
 from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
 from holdfast_partition_processor.machine.limits.rules import read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
+from holdfast_partition_processor.machine.namespaces import deletion
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.reset.reset import apply_reset, apply_reset_callee
 from holdfast_partition_processor.machine.reset.restart import apply_restart
@@ -94,7 +95,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
 from holdfast_partition_processor.model.audit import RecordAudit
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
-from holdfast_partition_processor.model.namespace import PutNamespace
+from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_partition_processor.model.tables import Storage
 
 
@@ -117,13 +118,15 @@ class StateMachine:
         """
         context = ApplyContext(self._storage, self._partition, self._partitions, index, batch.now_ms, batch.version)
         context.limit_rules = self._limit_rules = read_rules(self._storage, self._limit_rules)
+        context.closed = self._storage.get(t.CLOSED_NAMESPACES, b"", t.CLOSED) or ()
         queue = context.queue
         if batch.version > self._format:
             if (self._storage.get(t.META, b"", t.FORMAT) or 0) < batch.version:
                 self._storage.put(t.META, b"", t.FORMAT, batch.version)
             self._format = batch.version
         for command in batch.commands:
-            _APPLY[type(command)](context, command)
+            if not (context.closed and deletion.refuse_if_closed(context, command)):
+                _APPLY[type(command)](context, command)
             if queue:
                 _deliver(context)
         while context.freed:
@@ -137,7 +140,8 @@ def _deliver(context: ApplyContext) -> None:
     queue = context.queue
     while queue:
         sent = queue.popleft()
-        _APPLY[type(sent)](context, sent)
+        if not (context.closed and deletion.refuse_if_closed(context, sent)):
+            _APPLY[type(sent)](context, sent)
 
 
 def _apply_many(context: ApplyContext, command: c.Many) -> None:
@@ -167,6 +171,9 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.ConfigureService: apply_configure,
     c.PutDocument: apply_put_document,
     PutNamespace: apply_put_namespace,
+    CloseNamespace: deletion.apply_close,
+    DeleteContent: deletion.apply_delete,
+    ReopenNamespace: deletion.apply_reopen,
     c.PauseInvocation: apply_pause,
     c.ResumeInvocation: apply_resume,
     c.MoveInvocation: apply_move,

@@ -200,6 +200,8 @@ class Outcome(Enum):
     GONE = "gone"
     CONFLICT = "conflict"
     INVALID = "invalid"
+    NAMESPACE_CLOSED = "namespace closed"
+    """The command's namespace is being deleted, as the reply's detail says."""
     UNDER_WAY = "under way"
     """It is neither completed nor paused."""
     SUPERSEDED = "superseded"

@@ -76,6 +76,7 @@ class Topic(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: int = 0  # Of the latest event.
     expires_ms: int = 0  # Of the latest event.
     evictions: tuple[Eviction, ...] = ()
+    namespace: str = ""  # Set by the first event. Ids are hashes, so a deletion finds the rows by this field.
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -87,6 +88,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
     taker: tuple[bytes, int] = (b"", 0)  # The id and incarnation of the invocation that `taken` is about.
     taken: tuple[tuple[int, int], ...] = ()  # For its latest waits, the completion id and the event's position.
     early: tuple[int, ...] = ()  # For a run that has replaced a failed one, the older events that it has received.
+    namespace: str = ""
 
 
 class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -98,6 +100,7 @@ class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: int = 0
     unanswered: tuple[tuple[int, str], ...] = ()  # The number and name of each workflow that has yet to answer.
     publisher: tuple[bytes, int, int] | None = None  # The id, completion id and incarnation that await the receipt.
+    namespace: str = ""
 
 
 def position_at(time_ms: int) -> int:

@@ -115,6 +115,7 @@ class StepDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     limit: Limit
     declared_ms: int
+    namespace: str = ""
 
 
 class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -36,5 +36,6 @@ def start_new_history(storage: t.Storage, partitions: int, now_ms: int) -> None:
     previous_ms = storage.get(t.META, b"", HISTORY_START) or 0
     storage.put(t.META, b"", HISTORY_START, max(now_ms, previous_ms + 1))  # It also identifies the history.
     storage.delete(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode())
+    storage.delete(t.CLOSED_NAMESPACES, b"", t.CLOSED)  # Its job may be lost. If not, that closes it again.
     for target in range(partitions):
         storage.delete(t.META, b"", shipped_key(target))

@@ -142,6 +142,11 @@ def receiver_id(identity: bytes) -> bytes:
     return hash_of(RECEIVER_BYTES, b"receiver" + identity)
 
 
+def producer_suffix(namespace: str) -> bytes:
+    """Return what ends the key of each producer of a namespace, by which its deletion finds their positions."""
+    return hash_of(8, b"producers", namespace) if namespace else b""
+
+
 def record_fresh_id(producer: bytes, offset: int) -> bytes:
     """Return the 24 fresh bytes for a producer's record. ``producer`` is the hash of its name.
 

@@ -87,6 +87,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True):
     cancelled_by: str = ""
     ended_ms: int = 0
     namespace: str = ""  # The job touches nothing outside it. Its request and `services` have local names.
+    deleted_namespace: str = ""  # If set, the job deletes this namespace, has no items, and belongs to the cluster.
 
 
 class PutJob(msgspec.Struct, frozen=True, array_like=True, tag=70):

@@ -20,7 +20,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.audit import RecordAudit
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
-from holdfast_partition_processor.model.namespace import PutNamespace
+from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE, ON_FAILURE
@@ -54,7 +54,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold, c.KeepHold, c.FindDeadlock, c.EndDeadlock,
         c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent, c.RefuseCall,
         c.SetVersionUse, c.MoveInvocation,
-        PutNamespace,
+        PutNamespace, CloseNamespace, DeleteContent, ReopenNamespace,
         c.ResetInvocation, c.ResetCallee,
         c.JoinGathering, c.LeaveGathering, c.GatheringVerdict,
     ),

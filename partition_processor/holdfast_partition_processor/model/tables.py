@@ -34,6 +34,7 @@ DEDUP               b""                      partition u16, or producer      hig
 DEPLOYMENTS         b""                      deployment id                   Deployment
 OVERRIDES           b""                      service, or service/handler     HandlerOptions set by operators
 NAMESPACES          b""                      "/", name                       Namespace
+CLOSED_NAMESPACES   b""                      one fixed name                  names of those that are being deleted
 META                b""                      name                            counters, format, time of a pause
 SCHEDULES           b""                      schedule id                     Schedule
 LARGE_READS         sortable invocation id   index u32 of the command        index of the entry with the value
@@ -276,6 +277,9 @@ DEDUP: Table[int] = Table("dedup", int, Division.CUSTOM)
 DEPLOYMENTS: Table[Deployment] = Table("deployments", Deployment, Division.CATALOG)
 OVERRIDES: Table[HandlerOptions] = Table("overrides", HandlerOptions, Division.CATALOG)
 NAMESPACES: Table[Namespace] = Table("namespaces", Namespace, Division.CATALOG)
+CLOSED_NAMESPACES: Table[tuple[str, ...]] = Table("closed_namespaces", tuple[str, ...], Division.ALL)
+CLOSED = b"closed"
+"""The only key in CLOSED_NAMESPACES."""
 META: Table[int] = Table("meta", int, Division.CUSTOM)
 LARGE_READS: Table[int] = Table("large_reads", int, Division.GROUP_SORTABLE)
 FORMAT = b"format"
@@ -330,7 +334,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
     GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS,
-    RUN_COUNTS, PRODUCER_GAPS, NAMESPACES,
+    RUN_COUNTS, PRODUCER_GAPS, NAMESPACES, CLOSED_NAMESPACES,
 )  # fmt: skip
 
 CHUNKED_TABLES = tuple(table for table in ALL_TABLES if table.is_chunked)

@@ -337,7 +337,7 @@ async def test_a_bulk_command_for_one_key_does_not_need_the_other_partitions(liv
 
 
 async def test_a_bulk_command_warns_if_its_job_may_exist_despite_an_error(live, monkeypatch):
-    async def unanswered(self, job, ids):
+    async def unanswered(self, job, ids, by_administrator):
         raise Unavailable("the leader did not answer")
 
     monkeypatch.setattr("holdfast_cluster.admin.jobs.store.JobStore.create", unanswered)

@@ -22,6 +22,7 @@ READ_ONLY = {
     *(("jobs", name) for name in ("list", "describe", "wait", "items")),
     ("audit",),
     ("limits", "list"),
+    ("namespaces", "list"),
     *(("schedules", name) for name in ("list", "describe", "next")),
     *(("services", name) for name in ("list", "describe", "openapi")),
     ("sources", "list"),

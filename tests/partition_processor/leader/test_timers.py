@@ -49,7 +49,8 @@ class Fixture:
         self.service = TimerService(self.storage, self.clock_ms, self.submit, in_memory)
 
     def clock_ms(self) -> int:
-        return int(asyncio.get_running_loop().time() * 1000) + self.shift_ms
+        # A day is added because the loop's time starts with the machine, and a jump back must not make it negative.
+        return int((asyncio.get_running_loop().time() + 86_400) * 1000) + self.shift_ms
 
     def put(self, due_ms: int, timer: bytes) -> None:
         self.storage.put(TIMERS, b"", due_ms.to_bytes(8, "big") + timer, b"")

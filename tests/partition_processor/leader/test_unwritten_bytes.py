@@ -18,6 +18,7 @@ from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+from holdfast_proto.namespaces import qualify
 from tests.partition_processor.leader.fakes import invoke
 from tests.partition_processor.leader.fixture import Fixture, leading
 
@@ -111,3 +112,10 @@ async def test_the_other_nodes_are_warned_of_a_large_command() -> None:
     f = leading()
     f.processor.submit(call("convert", 2 * LIMIT))
     assert f.log.announced > 2 * LIMIT
+
+
+async def test_a_namespace_with_many_services_leaves_room_for_others(f: Fixture) -> None:
+    f.processor.submit(call("convert", 2 * LIMIT))
+    await f.commit()
+    assert {accepts(f, call(qualify("staging", f"s{number}"))) for number in range(300)} == {True, False}
+    assert accepts(f, call("shop"))

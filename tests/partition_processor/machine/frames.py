@@ -20,6 +20,7 @@ from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.namespaces import local_name
 
 Names = Callable[[str], str]
 """Maps a name in the script to the id that a handler would pass."""
@@ -37,7 +38,7 @@ HANDLERS: Mapping[tuple[str, str], HandlerType] = {
 def target_of(path: str) -> Target:
     """Parse ``greeter/greet`` or ``counter/KEY/add`` into a target."""
     service, *key, handler = path.split("/")
-    kind = HANDLERS[service, handler]
+    kind = HANDLERS[local_name(service), handler]
     assert (kind is HandlerType.SERVICE) == (not key), path
     return Target(service, handler, key[0] if key else None, kind)
 

@@ -50,7 +50,7 @@ from holdfast_partition_processor.model.ids import (
 )
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.namespace import Namespace, Quotas
+from holdfast_partition_processor.model.namespace import Content, Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
@@ -530,6 +530,11 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "remove": _remove,
     "configure": _configure,
     "put-namespace": _put_namespace,
+    "close-namespace": lambda _, words: c.CloseNamespace(words[0], words[1], 1),
+    "delete-invocations": lambda world, words: c.DeleteContent(
+        words[0], words[1], Content.INVOCATIONS, tuple(t.sortable_id(world.id_of(each)) for each in words[2:]), 1
+    ),
+    "reopen-namespace": lambda _, words: c.ReopenNamespace(words[0], words[1], 1),
     "put-document": _put_document,
     "pause": lambda world, words: c.PauseInvocation(*world.identified(words)),
     "resume": _resume,

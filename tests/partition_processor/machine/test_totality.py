@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest, N
 from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.job import Job, JobState, PartStage
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.namespace import Namespace, Quotas
+from holdfast_partition_processor.model.namespace import Content, Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
@@ -270,6 +270,8 @@ commands = st.one_of(
     st.builds(c.RemoveDeployment, texts, small),
     st.builds(c.ConfigureService, texts, st.builds(c.HandlerOptions, st.none() | numbers), small),
     st.builds(c.PutNamespace, texts, st.builds(Namespace, st.builds(Quotas, small))),
+    st.builds(c.CloseNamespace, texts, texts) | st.builds(c.ReopenNamespace, texts, texts),
+    st.builds(c.DeleteContent, texts, texts, st.sampled_from(Content), st.tuples(ids | bodies)),
     st.builds(c.PutDocument, texts, st.none() | bodies, small),
     st.builds(c.PauseInvocation, ids, small),
     st.builds(

@@ -47,7 +47,7 @@ _DECLARED: Mapping[Text, str] = {
         address assume_role reset eager_state description documentation rate statement columns
         JobFilter.service since until search status attribute where caller operation ListCallsRequest.state
         StateEntry.name StateListSummary.name ReadListRequest.name EditStateRequest.version clear clear_lists
-        JournalEntry.name LogLine.text content_type cron time_zone Awaited.question answer_schema
+        JournalEntry.name LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
         process SourceReport.problem topic sequence KafkaSubscription.source sink
     """,
     Text.SENTENCE: "Deployment.address Trouble.address",

@@ -64,12 +64,17 @@ _VISIBLE: Mapping[str, str] = {
     "MissingPartition": "reason",
     # jobs
     "ListJobsResponse": "",
-    "Job": "id deployment from_step rate problem created_by services cancelled_by",
+    "Job": "id deleted_namespace deployment from_step rate problem created_by services cancelled_by",
     "JobFilter": "service handler key scope deployment since until status attribute",
     "ListJobItemsResponse": "next_page_token",
     "JobItem": "id new_id message",
     "JobPreview": "",
     "Group": "service handler deployment_id",
+    # namespaces
+    "ListNamespacesResponse": "",
+    "Namespace": "name deletion_job",
+    "NamespaceQuotas": "",
+    "ServiceExport": "service to",
     # schedules and sources
     "ListSchedulesResponse": "next_page_token",
     "ScheduleState": "last_invocation_id running_invocation_id warning",

@@ -51,7 +51,7 @@ def check_request(request: pb.CreateJobRequest, now_ms: int) -> None:
 
 def action_of(request: pb.CreateJobRequest) -> Action:
     """Raises InvalidRequest."""
-    if not request.action or request.action not in pb.Job.Action.values():
+    if request.action not in map(pb.Job.Action.Value, ACTIONS):
         raise InvalidRequest(f"action must be one of {', '.join(ACTIONS).lower()}")
     return ACTIONS[pb.Job.Action.Name(request.action)]
 
@@ -133,6 +133,7 @@ def job_message(job: Job) -> pb.Job:
         cancelled_by=job.cancelled_by,
         created_at_ms=job.created_ms,
         ended_at_ms=job.ended_ms,
+        deleted_namespace=job.deleted_namespace or None,
     )
 
 

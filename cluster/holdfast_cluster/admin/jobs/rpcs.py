@@ -60,6 +60,7 @@ RunQuery = Callable[[str, Caller], Awaitable[pb.QueryResponse]]
 class _Create(msgspec.Struct, frozen=True, tag=True):
     job: Job
     ids: bytes
+    by_administrator: bool = False
 
 
 class _Cancel(msgspec.Struct, frozen=True, tag=True):
@@ -69,6 +70,8 @@ class _Cancel(msgspec.Struct, frozen=True, tag=True):
 
 def _is_visible(job: pb.Job, caller: Caller) -> bool:
     """Return whether the job is in the caller's namespace, and the token covers all services that it may touch."""
+    if job.deleted_namespace:
+        return caller.reaches_cluster
     if job.namespace != caller.namespace:
         return False
     services = [job.filter.service] if job.filter.service else job.services
@@ -102,7 +105,7 @@ class JobRpcs:
         self._job_query = run_query
         self._job_clock_ms = clock_ms
         self._job_store = JobStore(node, on_created=lambda: self.jobs.wake())
-        self.jobs: JobSupervisor = JobSupervisor(self._job_store, parts, retention_ms)
+        self.jobs: JobSupervisor = JobSupervisor(node, self._job_store, parts, retention_ms)
 
     @operation(Permission.READ, restriction=_own_selection, rest="POST /jobs/preview")
     async def PreviewJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.JobPreview:
@@ -149,7 +152,7 @@ class JobRpcs:
             created_ms=created_ms,
             cutoffs_ms=(NO_CUTOFF_MS,) * len(cutoffs_ms) if request.repeat else cutoffs_ms,
         )
-        return await self._change_job(_Create(job, await _decode_ids(named)))
+        return await self._create_job(job, await _decode_ids(named), caller)
 
     @operation(Permission.READ, restriction=_own_jobs, leader_of=catalog_partition, rest="GET /jobs")
     async def ListJobs(self, request: pb.ListJobsRequest) -> pb.ListJobsResponse:
@@ -220,6 +223,9 @@ class JobRpcs:
             raise _unselectable(response.missing[0].partition, response.missing[0].reason)
         return msgspec.json.decode(response.rows, type=list[Any])
 
+    async def _create_job(self, job: Job, ids: bytes, caller: Caller) -> pb.Job:
+        return await self._change_job(_Create(job, ids, caller.reaches_cluster and caller.namespaces is None))
+
     async def _change_job(self, change: _Create | _Cancel) -> pb.Job:
         router, request = self._job_node.router, msgspec.msgpack.encode(change)
         if router.alone:
@@ -230,7 +236,7 @@ class JobRpcs:
         """Handle CHANGE_JOB. Raises AdminError."""
         change = msgspec.msgpack.decode(request, type=_Create | _Cancel)
         if isinstance(change, _Create):
-            job = await self._job_store.create(change.job, change.ids)
+            job = await self._job_store.create(change.job, change.ids, change.by_administrator)
         else:
             job = await self._job_store.cancel(change.id, change.caller)
         return job_message(job).SerializeToString()

@@ -11,6 +11,8 @@ from typing import Any
 from holdfast_cluster.admin.jobs.parts import JobParts, Submit
 from holdfast_cluster.admin.jobs.runner import RETRY_SECONDS, JobRunner
 from holdfast_cluster.admin.jobs.store import JobStore
+from holdfast_cluster.admin.namespaces.deletion import NamespaceDeletion
+from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.job import DeleteJob, Job
@@ -24,7 +26,8 @@ CHECK_SECONDS_MAX = 60.0
 
 
 class JobSupervisor:
-    def __init__(self, store: JobStore, parts: JobParts, retention_ms: int) -> None:
+    def __init__(self, node: AdminNode, store: JobStore, parts: JobParts, retention_ms: int) -> None:
+        self._node = node
         self._store = store
         self._parts = parts
         self._retention_ms = retention_ms
@@ -86,7 +89,11 @@ class JobSupervisor:
             await asyncio.sleep(CHECK_SECONDS_MAX)
 
     async def _run(self, job: Job) -> None:
-        await JobRunner(job, self._store, self._parts, self._pace).run()
+        pace = self._pace.share(job.namespace).share(job.creator)
+        if job.deleted_namespace:
+            await NamespaceDeletion(job, self._node, self._store, pace, self._delete).run()
+        else:
+            await JobRunner(job, self._store, self._parts, pace).run()
 
     async def _delete(self, job: Job) -> None:
         """Delete a job in partition 0 last, because its row there is what leads to the others."""

@@ -234,10 +234,14 @@ def _name(message: Any, field: str) -> str:
 
 
 def _counts(job: admin_pb2.Job) -> str:
+    if job.deleted_namespace:
+        return f"{job.done:,} deleted"
     return f"{job.done:,} of {job.total:,} done, {job.skipped:,} skipped, {job.failed:,} failed"
 
 
 def _selection(job: admin_pb2.Job) -> str:
+    if job.deleted_namespace:
+        return f"namespace={job.deleted_namespace}"
     fields = job.filter.ListFields()
     given = [f"{field.name}={value if isinstance(value, str) else ','.join(value)}" for field, value in fields]
     return " ".join(given) or "by id"

@@ -18,7 +18,8 @@ export function jobState(job) {
 	return state(LOOKS[job.state], job.state);
 }
 
-export function selection({ filter }) {
+export function selection({ filter, deleted_namespace }) {
+	if (deleted_namespace) return h("code", deleted_namespace);
 	if (!filter) return quiet("named by id");
 	const given = Object.entries(filter).filter(([, value]) => value?.length);
 	return h(
@@ -31,11 +32,12 @@ export function progressBar(job) {
 	const value = job.done + job.skipped + job.failed;
 	// Without a value, the bar shows that the total is not known yet. `h` would set a value as a property only.
 	const bar = h("progress", { label: "Progress", class: job.failed || job.state === "failed" ? "bad" : null, max: Math.max(1, job.total) });
-	if (job.state !== "selecting") bar.setAttribute("value", job.total ? value : Number(job.state === "completed"));
+	if (job.deleted_namespace ? job.ended_at_ms : job.state !== "selecting") bar.setAttribute("value", job.total ? value : Number(job.state === "completed"));
 	return bar;
 }
 
 export function counts(job) {
+	if (job.deleted_namespace) return `${number(job.done)} deleted`;
 	if (job.state === "selecting") return `${number(job.total)} selected so far`;
 	return [
 		`${number(job.done)} of ${number(job.total)} done`,
@@ -47,6 +49,8 @@ export function counts(job) {
 export const jobProgress = job => h("div.job-progress", h("p", jobState(job), h("span", counts(job))), progressBar(job), job.problem && warning(richText(job.problem)));
 
 export const failures = job => job.failures.slice(0, FAILURES_SHOWN).map(one => warning(richText(one.message)));
+
+export const canCancel = job => !job.ended_at_ms && !job.cancelled_by && !job.deleted_namespace;
 
 /** Cancelling needs no confirmation: it changes no invocation, and it is urgent if the job is a mistake. */
 export async function cancelJob(job) {

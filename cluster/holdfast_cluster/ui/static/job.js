@@ -4,7 +4,7 @@ import * as api from "./api.js";
 import { stillMatching } from "./bulk.js";
 import { duration, moment, number } from "./format.js";
 import { actionButton } from "./forms.js";
-import { actionName, cancelJob, jobProgress, selection } from "./job-parts.js";
+import { actionName, canCancel, cancelJob, jobProgress, selection } from "./job-parts.js";
 import { choice, copy, facts, grid, head, part, quiet, richText, toInvocation, url } from "./parts.js";
 
 const SHOWN = 50;
@@ -70,7 +70,7 @@ export default function job({ parts: [id], load }) {
 				`${actionName(found)} job`,
 				copy(found.id),
 				h("span.grow"),
-				!found.ended_at_ms && !found.cancelled_by && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))
+				canCancel(found) && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))
 			),
 			jobProgress(found),
 			remaining && h("div", remaining),

@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
 import { actionButton } from "./forms.js";
-import { actionName, cancelJob, counts, jobState, progressBar, selection } from "./job-parts.js";
+import { actionName, canCancel, cancelJob, counts, jobState, progressBar, selection } from "./job-parts.js";
 import { ago, empty, grid, head, link, quiet, url } from "./parts.js";
 
 const SHOWN = 100;
@@ -15,7 +15,7 @@ export default function jobs({ load }) {
 		jobState(job),
 		[counts(job), !job.ended_at_ms && progressBar(job)],
 		[job.created_by, quiet(" ", ago(job.created_at_ms), " ago")],
-		!job.ended_at_ms && !job.cancelled_by && actionButton("operate", "Cancel the job", () => cancelJob(job).then(load))
+		canCancel(job) && actionButton("operate", "Cancel the job", () => cancelJob(job).then(load))
 	];
 	return {
 		title: "Jobs",

@@ -46,7 +46,7 @@ from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, value_prefix
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.namespaces import local_name, namespace_of
 
 TIMERS = frozenset({TimerKind.EVENT_TIMEOUT, TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD})
 _NO_RECEIVER = bytes(RECEIVER_BYTES)
@@ -78,7 +78,14 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
     receipt = msgspec.json.encode(events.Receipt(handlers, waiters, failed=failed)).decode()
     unanswered = tuple((number, each.name) for number, each in enumerate(command.subscribers) if _may_not_start(each))
     if command.may_repeat or unanswered:
-        publication = Publication(receipt, command.token, command.digest, position=position, unanswered=unanswered)
+        publication = Publication(
+            receipt,
+            command.token,
+            command.digest,
+            position=position,
+            unanswered=unanswered,
+            namespace=namespace_of(command.name),
+        )
         if unanswered and (sink := command.sink) is not None:
             publication = replace(publication, publisher=(sink.caller, sink.completion_id, sink.incarnation))
             command = replace(command, sink=None)
@@ -203,6 +210,7 @@ def _keep(context: ApplyContext, command: c.PublishEvent) -> tuple[int, KeptEven
     event = KeptEvent(command.value, command.audience, context.index, expires_ms)
     context.storage.put(t.EVENTS_KEPT, command.id, position_key(position), event)
     if not topic.kept:
+        topic = replace(topic, namespace=namespace_of(command.name))
         context.set_timer(expires_ms, t.timer(TimerKind.EXPIRE_EVENTS, command.id + _NO_RECEIVER))
     _save(context, command.id, replace(topic, kept=topic.kept + 1, position=position, expires_ms=expires_ms))
     return position, event
@@ -417,6 +425,12 @@ def on_timer(context: ApplyContext, kind: TimerKind, timer_id: bytes, extra: int
         _time_out(context, wait)
 
 
+def drop_events(context: ApplyContext, topic_id: bytes) -> None:
+    """Delete all events that a topic keeps. Its waits end with their invocations."""
+    context.storage.delete_group(t.EVENTS_KEPT, topic_id)
+    _save(context, topic_id, Topic(waits=_topic(context, topic_id).waits))
+
+
 def _expire_events(context: ApplyContext, topic_id: bytes) -> None:
     """Delete the expired events of a topic, and set its timer for the oldest of the others."""
     expired: list[int] = []
@@ -479,5 +493,6 @@ def _put_cursor(
         timer = t.timer(TimerKind.EXPIRE_EVENT_RECORD, cursor_id)
         context.drop_timer(before.expires_ms, timer)
         context.set_timer(expires_ms, timer)
-        after = replace(after, expires_ms=expires_ms)
+        namespace = namespace_of(wait.service) if isinstance(wait, c.AwaitEvent) else wait.namespace
+        after = replace(after, expires_ms=expires_ms, namespace=namespace)
     context.storage.put(t.EVENT_CURSORS, b"", cursor_id, after)

@@ -26,7 +26,7 @@ from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.namespaces import namespace_of, qualify
 
 
 def publish(
@@ -193,7 +193,16 @@ def give_back(
 ) -> None:
     """Let the next wait get the event that a wait had received which a reset drops."""
     receiver, sink = _receiver(row, cancels=False), _sink(row, message.result_completion_id)
-    context.send(c.WithdrawWait(_topic(row, message.event, message.key), receiver, sink, value, received_ms))
+    context.send(
+        c.WithdrawWait(
+            _topic(row, message.event, message.key),
+            receiver,
+            sink,
+            value,
+            received_ms,
+            namespace_of(row.target.service),
+        )
+    )
 
 
 def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.PublishEventCommandMessage) -> None:

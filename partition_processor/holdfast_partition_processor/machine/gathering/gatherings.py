@@ -91,6 +91,13 @@ def apply_update_rules(context: ApplyContext, command: UpdateLimitRules) -> None
             _save(context, _set_timer(context, row, max(context.now_ms, 1)))
 
 
+def drop(context: ApplyContext, gathering: bytes, row: Gathering) -> None:
+    """Delete a gathering with its timers and its open batch, without a word to its members."""
+    _set_timer(context, _without_run(context, row), 0)
+    context.storage.delete_group(t.BATCH_ITEMS, gathering)
+    context.storage.delete(t.GATHERINGS, b"", gathering)
+
+
 def _without_run(context: ApplyContext, row: Gathering) -> Gathering:
     if row.free_at_ms:
         context.drop_timer(row.free_at_ms, t.timer(TimerKind.GATHERING, row.latest.id, _THREADS_TIMER))

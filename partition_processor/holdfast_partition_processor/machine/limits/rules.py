@@ -28,6 +28,7 @@ from holdfast_partition_processor.model.flow import PERIOD_MS_MAX, Flow, LimitSt
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.namespaces import namespace_of
 
 DECLARATION_RETENTION_MS = PERIOD_MS_MAX
 """A step's declaration may be deleted when no step has repeated it for this long."""
@@ -90,7 +91,7 @@ def record_step_declaration(context: ApplyContext, limit: bytes, use: Use) -> No
             return
     elif not use.version:
         return
-    storage.put(t.STEP_DECLARATIONS, b"", limit, StepDeclaration(use.declared, context.now_ms))
+    storage.put(t.STEP_DECLARATIONS, b"", limit, StepDeclaration(use.declared, context.now_ms, namespace_of(use.name)))
 
 
 def _delete_expired_declarations(context: ApplyContext, near: bytes) -> None:

@@ -1,0 +1,1 @@
+"""Manages namespaces: their usage, quotas, exports and deletion."""

@@ -1,0 +1,1 @@
+"""Deletes a namespace: closes it to new work, and finds and deletes its rows."""

@@ -48,7 +48,7 @@ class RecordKind(IntEnum):
     HARD_STATE = 16  # term; index = commit index; payload = name voted for
     TRIM = 17  # index = last trimmed index; term = its term; payload = membership as of it, empty if not known
     BOUNDS = 18  # like TRIM, with `Bounds` as payload; all entries that it covers were written before this record
-    CLOSED = 19  # the node shut down cleanly, so all earlier records were durable
+    CLOSED = 19  # all earlier records were durable: the node shut down cleanly, or was idle
     SNAPSHOT = 20  # like TRIM, but discards the whole log, which restarts after index
     PEER = 21  # payload = `PeerNote`; replaces that node's earlier note, or deletes it if the incarnation is empty
     FLAG = 22  # index = 1: this disk has lost acknowledged data (see `trust`); 0: the flag is cleared

@@ -3400,6 +3400,188 @@ class AuditRecord(_message.Message):
 Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
 @_typing.final
+class EraseKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    key: _builtins.str
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        key: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseKeyRequest: _TypeAlias = EraseKeyRequest  # noqa: Y015
+
+@_typing.final
+class EraseKeyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    HAS_STATE_FIELD_NUMBER: _builtins.int
+    INVOCATIONS_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    NOT_ERASED_FIELD_NUMBER: _builtins.int
+    NOT_ERASED_COUNT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Of the erasure; empty after a dry run."""
+    has_state: _builtins.bool
+    """Whether the key had values, lists or promises."""
+    invocations: _builtins.int
+    """The key's own."""
+    calls: _builtins.int
+    """The invocations that those have started, directly or not."""
+    not_erased_count: _builtins.int
+    @_builtins.property
+    def not_erased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first 100 places outside the erasure that may hold copies."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        has_state: _builtins.bool = ...,
+        invocations: _builtins.int = ...,
+        calls: _builtins.int = ...,
+        not_erased: _abc.Iterable[_builtins.str] | None = ...,
+        not_erased_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "has_state", b"has_state", "id", b"id", "invocations", b"invocations", "not_erased", b"not_erased", "not_erased_count", b"not_erased_count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseKeyResponse: _TypeAlias = EraseKeyResponse  # noqa: Y015
+
+@_typing.final
+class ListErasuresRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Only this erasure; NOT_FOUND if there is none."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_id", b"_id", "id", b"id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_id", b"_id", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__id: _TypeAlias = _typing.Literal["id"]  # noqa: Y015
+    _WhichOneofArgType__id: _TypeAlias = _typing.Literal["_id", b"_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__id) -> _WhichOneofReturnType__id | None: ...
+
+Global___ListErasuresRequest: _TypeAlias = ListErasuresRequest  # noqa: Y015
+
+@_typing.final
+class ListErasuresResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERASURES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Erasure]:
+        """The newest first."""
+
+    def __init__(
+        self,
+        *,
+        erasures: _abc.Iterable[Global___Erasure] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["erasures", b"erasures"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListErasuresResponse: _TypeAlias = ListErasuresResponse  # noqa: Y015
+
+@_typing.final
+class Erasure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Erasure._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PHASE_UNSPECIFIED: Erasure._Phase.ValueType  # 0
+        ON_NODES: Erasure._Phase.ValueType  # 1
+        """The rows are deleted, but files of the nodes may still hold their values."""
+        IN_BACKUP: Erasure._Phase.ValueType  # 2
+        """Only the backup may still hold them."""
+        ERASED: Erasure._Phase.ValueType  # 3
+        INTERRUPTED: Erasure._Phase.ValueType  # 4
+        """The cluster was restored or recovered meanwhile. Erase the key again."""
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    PHASE_UNSPECIFIED: Erasure.Phase.ValueType  # 0
+    ON_NODES: Erasure.Phase.ValueType  # 1
+    """The rows are deleted, but files of the nodes may still hold their values."""
+    IN_BACKUP: Erasure.Phase.ValueType  # 2
+    """Only the backup may still hold them."""
+    ERASED: Erasure.Phase.ValueType  # 3
+    INTERRUPTED: Erasure.Phase.ValueType  # 4
+    """The cluster was restored or recovered meanwhile. Erase the key again."""
+
+    ID_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    KEY_SHA256_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    REQUESTED_AT_MS_FIELD_NUMBER: _builtins.int
+    ERASED_AT_MS_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    NOT_ERASED_COUNT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    service: _builtins.str
+    key_sha256: _builtins.str
+    """The key itself is not kept."""
+    caller: _builtins.str
+    phase: Global___Erasure.Phase.ValueType
+    requested_at_ms: _builtins.int
+    erased_at_ms: _builtins.int
+    """When the last copy was found to be gone."""
+    not_erased_count: _builtins.int
+    """As in EraseKeyResponse."""
+    @_builtins.property
+    def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        service: _builtins.str = ...,
+        key_sha256: _builtins.str = ...,
+        caller: _builtins.str = ...,
+        phase: Global___Erasure.Phase.ValueType = ...,
+        requested_at_ms: _builtins.int = ...,
+        erased_at_ms: _builtins.int = ...,
+        waits_for: _abc.Iterable[_builtins.str] | None = ...,
+        not_erased_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "erased_at_ms", b"erased_at_ms", "id", b"id", "key_sha256", b"key_sha256", "not_erased_count", b"not_erased_count", "phase", b"phase", "requested_at_ms", b"requested_at_ms", "service", b"service", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Erasure: _TypeAlias = Erasure  # noqa: Y015
+
+@_typing.final
 class ListAuditRecordsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -224,6 +224,16 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.FromString,
                 _registered_method=True)
+        self.EraseKey = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/EraseKey',
+                request_serializer=holdfast__proto_dot_admin__pb2.EraseKeyRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.EraseKeyResponse.FromString,
+                _registered_method=True)
+        self.ListErasures = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ListErasures',
+                request_serializer=holdfast__proto_dot_admin__pb2.ListErasuresRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ListErasuresResponse.FromString,
+                _registered_method=True)
         self.ListState = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/ListState',
                 request_serializer=holdfast__proto_dot_admin__pb2.ListStateRequest.SerializeToString,
@@ -653,6 +663,20 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EraseKey(self, request, context):
+        """Deletes a key's state, its invocations and their calls, and starts removing their remains from all files.
+        FAILED_PRECONDITION while one of them is unfinished. It reads all invocations, so allow it a long deadline.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListErasures(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListState(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1077,6 +1101,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListAuditRecords,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.SerializeToString,
+            ),
+            'EraseKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.EraseKey,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.EraseKeyRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.EraseKeyResponse.SerializeToString,
+            ),
+            'ListErasures': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListErasures,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ListErasuresRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ListErasuresResponse.SerializeToString,
             ),
             'ListState': grpc.unary_unary_rpc_method_handler(
                     servicer.ListState,
@@ -2275,6 +2309,60 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ListAuditRecords',
             holdfast__proto_dot_admin__pb2.ListAuditRecordsRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ListAuditRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EraseKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/EraseKey',
+            holdfast__proto_dot_admin__pb2.EraseKeyRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.EraseKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListErasures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ListErasures',
+            holdfast__proto_dot_admin__pb2.ListErasuresRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ListErasuresResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -101,6 +101,11 @@ class AdminStub:
     """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled."""
     ListAuditRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]
     """Lists the changes that operators have requested, the newest first."""
+    EraseKey: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EraseKeyRequest, _admin_pb2.EraseKeyResponse]
+    """Deletes a key's state, its invocations and their calls, and starts removing their remains from all files.
+    FAILED_PRECONDITION while one of them is unfinished. It reads all invocations, so allow it a long deadline.
+    """
+    ListErasures: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListErasuresRequest, _admin_pb2.ListErasuresResponse]
     ListState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]
     ReadList: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]
     EditState: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]
@@ -235,6 +240,11 @@ class AdminAsyncStub(AdminStub):
     """Starts a job that deletes all that a namespace has, or returns the one that does. It can't be cancelled."""
     ListAuditRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListAuditRecordsRequest, _admin_pb2.ListAuditRecordsResponse]  # type: ignore[assignment]
     """Lists the changes that operators have requested, the newest first."""
+    EraseKey: _aio.UnaryUnaryMultiCallable[_admin_pb2.EraseKeyRequest, _admin_pb2.EraseKeyResponse]  # type: ignore[assignment]
+    """Deletes a key's state, its invocations and their calls, and starts removing their remains from all files.
+    FAILED_PRECONDITION while one of them is unfinished. It reads all invocations, so allow it a long deadline.
+    """
+    ListErasures: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListErasuresRequest, _admin_pb2.ListErasuresResponse]  # type: ignore[assignment]
     ListState: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListStateRequest, _admin_pb2.ListStateResponse]  # type: ignore[assignment]
     ReadList: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadListRequest, _admin_pb2.ReadListResponse]  # type: ignore[assignment]
     EditState: _aio.UnaryUnaryMultiCallable[_admin_pb2.EditStateRequest, _admin_pb2.EditStateResponse]  # type: ignore[assignment]
@@ -594,6 +604,23 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListAuditRecordsResponse, _abc.Awaitable[_admin_pb2.ListAuditRecordsResponse]]:
         """Lists the changes that operators have requested, the newest first."""
+
+    @_abc_1.abstractmethod
+    def EraseKey(
+        self,
+        request: _admin_pb2.EraseKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.EraseKeyResponse, _abc.Awaitable[_admin_pb2.EraseKeyResponse]]:
+        """Deletes a key's state, its invocations and their calls, and starts removing their remains from all files.
+        FAILED_PRECONDITION while one of them is unfinished. It reads all invocations, so allow it a long deadline.
+        """
+
+    @_abc_1.abstractmethod
+    def ListErasures(
+        self,
+        request: _admin_pb2.ListErasuresRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListErasuresResponse, _abc.Awaitable[_admin_pb2.ListErasuresResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListState(

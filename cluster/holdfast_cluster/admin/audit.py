@@ -7,22 +7,26 @@ the values of bytes and maps, because state, headers and metadata may be private
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import re
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
+from holdfast_cluster.admin.audit_services import ServiceFinder, named_service
 from holdfast_cluster.admin.audit_table import AuditTable
 from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.routing.admin_error import AdminError
-from holdfast_cluster.security.caller import ANONYMOUS
+from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.tokens import TOKEN
-from holdfast_partition_processor.model.audit import AuditOutcome
+from holdfast_partition_processor.model.audit import CLUSTER, AuditOutcome
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import qualify
 
 logger = logging.getLogger(__name__)
 
@@ -34,69 +38,108 @@ ITEMS_MAX = 1_000
 TARGET_CHARACTERS_MAX = 4_000
 """The length of a target in the table, which fits 100 ids of invocations."""
 DETAIL_CHARACTERS_MAX = 500
+ACCESS_DENIED = "AccessDenied"
+_TEXT_VALUES = ("holdfast.ingress.v1.RejectAwakeableRequest.message", "holdfast.ingress.v1.SignalRequest.failure")
+"""The fields that hold a user's value as text."""
 _SCALARS = (str, int, float)
 _UNCERTAIN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.INTERNAL)
 _URL = re.compile(r"""://[^\s'"]+""")
 
 
-def caller_name(authorization: str | bytes | None) -> str:
-    """Return the name of the token in an Authorization header that has already been accepted."""
-    text = authorization.decode("latin-1") if isinstance(authorization, bytes) else authorization or ""
-    found = TOKEN.search(text)
-    return found[1] if found is not None else ANONYMOUS
+class Audited(NamedTuple):
+    """A request whose outcome is to be recorded."""
+
+    caller: Caller
+    method: str
+    request: Message
+    service: str = ""  # The stored name, if the request concerns a single service.
 
 
 class AuditLog:
-    """Records requests. A node without partitions has no ``table``, and writes only the lines."""
+    """Records requests. A node without partitions has no ``table`` and no ``services``, and writes only the lines."""
 
-    def __init__(self, table: AuditTable | None = None) -> None:
+    def __init__(self, table: AuditTable | None = None, services: ServiceFinder | None = None) -> None:
         self._table = table
+        self._services = services
 
-    async def run(self, caller: str, method: str, request: Message, work: Awaitable[M], per_item: bool = False) -> M:
+    async def begin(self, caller: Caller, method: str, request: Message) -> Audited:
+        """Find the service of a request. Call this before the work, which may delete what the request names."""
+        service = "" if self._services is None else await self._services.of_request(caller, request)
+        return Audited(caller, method, request, service)
+
+    async def services_of(self, caller: Caller, invocation_ids: Sequence[str]) -> Mapping[str, str]:
+        """Do the work of `begin` for many invocations. Those whose service is not known are left out."""
+        return {} if self._services is None else await self._services.of_invocations(caller, invocation_ids)
+
+    async def run(self, audited: Audited, work: Awaitable[M], per_item: bool = False) -> M:
         """Await the work for a request, and return or raise once its record is durable.
 
         With ``per_item``, the work records its successes itself."""
         try:
             response = await work
         except AdminError as error:
-            self.failed(caller, method, request, error.status, error.message)
+            self.failed(audited, error.status, error.message)
             await self.flush()
             raise
         except BaseException:
-            self.interrupted(caller, method, request)
+            self.interrupted(audited)
             raise
         if not per_item:
-            self.done(caller, method, request, response)
+            self.done(audited, response)
         await self.flush()
         return response
 
-    def done(self, caller: str, method: str, request: Message, response: Message | None = None) -> None:
+    def done(self, audited: Audited, response: Message | None = None) -> None:
         """Record a request that succeeded. Await `flush` before responding to it."""
-        self._store(caller, method, request, log(caller, method, request), AuditOutcome.DONE, _created_id(response))
+        if not audited.service and (service := named_service(response)):
+            audited = audited._replace(service=qualify(audited.caller.namespace, service))
+        self._record(audited, "", AuditOutcome.DONE, _created_id(response))
 
-    def failed(self, caller: str, method: str, request: Message, status: grpc.StatusCode, reason: str) -> None:
+    def failed(self, audited: Audited, status: grpc.StatusCode, reason: str) -> None:
         """Record a request that ended with an error."""
         outcome = AuditOutcome.UNKNOWN if status in _UNCERTAIN else AuditOutcome.REFUSED
         doubt = "; the outcome is unknown" if outcome is AuditOutcome.UNKNOWN else ""
-        self._store(caller, method, request, log(caller, method, request, reason + doubt), outcome, reason)
+        self._record(audited, f": refused, {_without_credentials(reason)}{doubt}", outcome, reason)
 
-    def interrupted(self, caller: str, method: str, request: Message) -> None:
+    def interrupted(self, audited: Audited) -> None:
         """Record a request that was cancelled or hit a bug, and that may have taken effect nevertheless."""
-        target = _log(caller, method, request, ": interrupted, the outcome is unknown")
-        self._store(caller, method, request, target, AuditOutcome.UNKNOWN, "interrupted")
+        self._record(audited, ": interrupted, the outcome is unknown", AuditOutcome.UNKNOWN, "interrupted")
+
+    def denied(self, denial: Denial) -> None:
+        """Record a request that its token did not allow. The sender of these limits their rate."""
+        what = TOKEN.sub("hf_…", denial.what)[:VALUE_CHARACTERS_MAX]
+        self._store(denial.caller, ACCESS_DENIED, what, AuditOutcome.REFUSED, denial.reason, denial.service)
+
+    def event(self, operation: str, target: str, detail: str = "", service: str = "") -> None:
+        """Record something that happened without a request."""
+        logger.info("%s %s %s", operation, target, detail, extra={"who": CLUSTER, "did": operation})
+        self._store(Caller(CLUSTER), operation, target, AuditOutcome.DONE, detail, service)
 
     async def flush(self) -> None:
         """Wait until the records so far are durable."""
         if self._table is not None:
             await self._table.flush()
 
+    def _record(self, audited: Audited, remark: str, outcome: AuditOutcome, detail: str) -> None:
+        caller, method, request, service = audited
+        where = f" in the namespace {caller.namespace}" if caller.namespace else ""
+        target = _log(caller.name, method, request, where + remark)
+        if not getattr(request, "dry_run", False):
+            self._store(caller, method, target, outcome, detail, service)
+
     def _store(
-        self, caller: str, method: str, request: Message, target: str, outcome: AuditOutcome, detail: str
+        self, caller: Caller, method: str, target: str, outcome: AuditOutcome, detail: str, service: str
     ) -> None:
-        if self._table is not None and not getattr(request, "dry_run", False):
+        if self._table is not None:
             target = _shortened(target, TARGET_CHARACTERS_MAX)
             detail = _shortened(_without_credentials(detail), DETAIL_CHARACTERS_MAX)
-            self._table.append(caller, method, target, outcome, detail, _service_of(request)[:VALUE_CHARACTERS_MAX])
+            service = service[:VALUE_CHARACTERS_MAX] or qualify(caller.namespace, "")
+            self._table.append(caller.name, method, target, outcome, detail, service)
+
+
+def key_sha256(key: str) -> str:
+    """Return what is recorded of a key that is erased."""
+    return hashlib.sha256(key.encode()).hexdigest()
 
 
 def log(caller: str, method: str, request: Message, refusal: str | None = None) -> str:
@@ -112,7 +155,11 @@ def _log(caller: str, method: str, request: Message, outcome: str) -> str:
 
 def _describe_fields(request: Message) -> Iterator[str]:
     for field, value in request.ListFields():
-        if isinstance(value, _SCALARS):
+        if field.full_name in _TEXT_VALUES:
+            yield f"{field.name}=…"
+        elif isinstance(request, pb.EraseKeyRequest) and field.name == "key":
+            yield f"key_sha256={key_sha256(value)!r}"
+        elif isinstance(value, _SCALARS):
             # The text is cut first, because repr() of megabytes is slow.
             shown = _without_credentials(value)[:VALUE_CHARACTERS_MAX] if isinstance(value, str) else value
             if field.enum_type is pb.Job.Action.DESCRIPTOR:  # Other enums were released as numbers.
@@ -142,14 +189,6 @@ def _without_credentials(text: str) -> str:
 
 def _shortened(text: str, characters_max: int) -> str:
     return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
-
-
-def _service_of(request: Message) -> str:
-    """Return the service that a request names, also in its filter or schedule, or an empty string."""
-    for part in (request, getattr(request, "filter", None), getattr(request, "schedule", None)):
-        if isinstance(service := getattr(part, "service", None), str):
-            return service
-    return ""
 
 
 def _created_id(response: Message | None) -> str:

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Callable
 from copy import copy
 
-from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.access.restrictions import RestrictedCall, in_implementation
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, ROWS_PER_ITERATION, ROWS_PER_PAGE_MAX, page_size
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.routing.admin_error import InvalidRequest
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty
+from holdfast_proto.namespaces import namespace_of
 
 _EQUAL_FIELDS = ("caller", "operation", "service")
 
 
 async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
-    """Return the records of the caller's own requests, and those that name one of its services.
+    """Return the records that the caller may see.
 
     This reads on until the page is full, because a short page would show that the filter matches other records.
     """
@@ -31,7 +34,7 @@ async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest
     own: list[pb.AuditRecord] = []
     while True:
         page = await call.run(scan)
-        own += [each for each in page.records if each.caller == caller.name or caller.covers(each.service)]
+        own += [each for each in page.records if _is_visible(each, caller)]
         if len(own) >= size:
             return pb.ListAuditRecordsResponse(records=own[:size], next_page_token=str(own[size - 1].number - 1))
         if not page.next_page_token:
@@ -39,10 +42,23 @@ async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest
         scan.page_token = page.next_page_token
 
 
+def _is_visible(record: pb.AuditRecord, caller: Caller) -> bool:
+    """A record of the default namespace without a service may concern the whole cluster."""
+    if record.caller == caller.name:
+        return namespace_of(record.service) == caller.namespace
+    return caller.covers(record.service) and (bool(record.service) or caller.reaches_cluster)
+
+
 class AuditRpcs:
     _node: AdminNode
 
-    @operation(Permission.READ, restriction=_own_records, leader_of=catalog_partition, rest="GET /audit")
+    @operation(
+        Permission.READ,
+        restriction=in_implementation,
+        namespace_rule=_own_records,
+        leader_of=catalog_partition,
+        rest="GET /audit",
+    )
     async def ListAuditRecords(self, request: pb.ListAuditRecordsRequest) -> pb.ListAuditRecordsResponse:
         """List the changes that operators have requested, the newest first."""
         processor = self._node.processors[CATALOG_PARTITION]
@@ -59,10 +75,22 @@ class AuditRpcs:
             record = storage.get(t.AUDIT, b"", number.to_bytes(8, "big"))
             if record is not None and is_wanted(record):
                 found.append(_record_message(number, record))
-            number -= 1
+            number = _before_gap(storage, number) if record is None else number - 1
             if examined % ROWS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         return pb.ListAuditRecordsResponse(records=found, next_page_token=str(number) if number >= first else "")
+
+
+def _before_gap(storage: t.TableReader, missing: int) -> int:
+    """Return the highest stored number below a missing one, or -1. Pruning leaves gaps of any length."""
+
+    def is_in_gap(start: int) -> bool:
+        return all(_number(key) > missing for key, _ in storage.scan(t.AUDIT, b"", start.to_bytes(8, "big"), 1))
+
+    width = 1
+    while width < missing and is_in_gap(missing - width):
+        width *= 2
+    return bisect_left(range(missing), True, lo=max(0, missing - width), key=is_in_gap) - 1
 
 
 def _number(key: bytes) -> int:

@@ -27,10 +27,18 @@ from holdfast_cluster.routing.admin_error import AdminError, Refused
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import write_file
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.audit import is_due
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.audit import RECORD_ID_BYTES, AuditOutcome, AuditRecord, RecordAudit
+from holdfast_partition_processor.model.audit import (
+    CLUSTER,
+    RECORD_ID_BYTES,
+    SETTINGS,
+    AuditOutcome,
+    AuditRecord,
+    RecordAudit,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +52,7 @@ BATCH_RECORDS = 100
 STORE_SECONDS_MAX = 3.0
 """How long a response waits for the table, which is enough for an election. During an outage, only the first waits."""
 RETRY_SECONDS = 1.0
+SETTINGS_CHECK_SECONDS = 1.0
 EXPIRY_SECONDS_MAX = 60.0
 """Longest time between two checks for records whose retention has ended."""
 LOST_RECORDS = "AuditRecordsLost"
@@ -139,7 +148,7 @@ class AuditTable:
                 if self._dropped:
                     dropped, self._dropped = self._dropped, 0
                     detail = "too many records were waiting; these are only in the node's log"
-                    self.append("", LOST_RECORDS, f"count={dropped}", AuditOutcome.UNKNOWN, detail)
+                    self.append(CLUSTER, LOST_RECORDS, f"count={dropped}", AuditOutcome.UNKNOWN, detail)
             self._attempted.set()
             self._attempted = asyncio.Event()
             if self._is_failing or not self._pending:
@@ -184,16 +193,20 @@ class AuditTable:
             self._saved = {record.id for record in records}
 
     async def _expire(self) -> None:
-        """Delete old records while this node leads partition 0. New records do that too, but there may be none."""
+        """Apply the settings while this node leads partition 0. New records do that too, but there may be none."""
+        loop, expiry_due = asyncio.get_running_loop(), 0.0
         while True:
-            await asyncio.sleep(min(EXPIRY_SECONDS_MAX, self._retention_ms / 1_000))
+            await asyncio.sleep(SETTINGS_CHECK_SECONDS)
             processor = self._node.processors.get(CATALOG_PARTITION)
             if processor is None or not processor.is_leading:
                 continue
-            before_ms = processor.clock_ms() - self._retention_ms
+            applied = tuple(processor.storage.get(t.META, b"", name) for name in SETTINGS)
+            has_work = None not in applied and applied != (self._retention_ms, self._records_max)
+            if loop.time() >= expiry_due:
+                expiry_due = loop.time() + min(EXPIRY_SECONDS_MAX, self._retention_ms / 1_000)
+                has_work |= is_due(processor.storage, processor.clock_ms(), self._retention_ms)
             try:
-                if any(oldest.at_ms < before_ms for _, oldest in processor.storage.scan(t.AUDIT, b"", b"", 1)):
-                    while await self._submit(processor, ()) is Outcome.APPENDED:  # noqa: ASYNC110 - paces deletions
-                        await asyncio.sleep(0.01)
+                while has_work and await self._submit(processor, ()) is Outcome.APPENDED:  # noqa: ASYNC110 - a pace
+                    await asyncio.sleep(0.01)
             except AdminError as error:
                 logger.debug("old audit records can't be deleted yet: %s", error.message)

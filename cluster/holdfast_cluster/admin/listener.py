@@ -22,7 +22,8 @@ from urllib.parse import parse_qs
 
 from holdfast_cluster.http.message import JSON_TYPE, HttpLimits, Request, Responder
 from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.security.guards import http_caller
+from holdfast_cluster.security.denials import Denial
+from holdfast_cluster.security.guards import http_caller, route_of
 from holdfast_cluster.security.security import Security
 from holdfast_proto.version import VERSION
 
@@ -128,7 +129,9 @@ class AdminHttp:
         elif request.method not in (b"GET", b"HEAD"):
             responder.refuse(405, f"method {request.method.decode('latin-1')} is not allowed here, use GET")
         elif path not in _FOR_ANY_TOKEN and not (caller := http_caller(request)).reaches_cluster:
-            responder.refuse(403, caller.needs_cluster(path.decode()))
+            denial = Denial(caller, route_of(request), caller.needs_cluster(path.decode()))
+            self._node.security.deny(denial)
+            responder.refuse(403, denial.reason)
         elif path == b"/ready":
             self._ready_for(request.target.partition(b"?")[2].decode("latin-1"), responder)
         else:

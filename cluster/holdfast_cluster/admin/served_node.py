@@ -8,6 +8,7 @@ from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.backup.node_backup import NodeBackup
 
 
 class ServedNode(AdminNode, Protocol):
@@ -19,3 +20,5 @@ class ServedNode(AdminNode, Protocol):
     def maintenance(self) -> ReplicaMaintenance: ...
     @property
     def backup_admin(self) -> BackupAdmin: ...
+    @property
+    def backup(self) -> NodeBackup | None: ...

@@ -17,12 +17,14 @@ from typing import Any
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.access.enforcement import run_restricted
 from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
+from holdfast_cluster.admin.audit_services import FIND_SERVICES, ServiceFinder
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
 from holdfast_cluster.admin.cluster.findings import backup_findings, trouble_findings, unresponsive_findings
 from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE, ClusterHistory, cluster_history
@@ -49,6 +51,8 @@ from holdfast_cluster.admin.deployments.workers import (
     list_workers,
     with_workerless_invocations,
 )
+from holdfast_cluster.admin.erasure.rpcs import ErasureRpcs
+from holdfast_cluster.admin.erasure.tracker import ErasureTracker
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
 from holdfast_cluster.admin.invocations.steering import (
@@ -90,9 +94,10 @@ from holdfast_cluster.admin.waits.rpcs import WaitRpcs
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.metrics.attention import BLOCKAGES
-from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
+from holdfast_cluster.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
 from holdfast_cluster.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_log.types import LogError
@@ -105,7 +110,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_proto.namespaces import NAMESPACE_HEADER
+from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -145,12 +150,16 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
-class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
+class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
     _node: ServedNode
 
-    def __init__(self, node: ServedNode, config: Config | None = None) -> None:
+    def __init__(
+        self, node: ServedNode, config: Config | None = None, deny: Callable[[Denial], None] = lambda _: None
+    ) -> None:
+        self.deny = deny
+        """Reports a request that its token does not allow, and that gets no audit record otherwise."""
         self._node, config = node, config or Config()
         self.cluster = ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
@@ -165,7 +174,9 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
         node.router.lost_majority = self.cluster.lost_majority
         self._new_id = IdGenerator(_now_ms)
         self.audit_table = AuditTable(node, _now_ms, config.audit.retention_ms, config.audit.records_max)
-        self.audit = AuditLog(self.audit_table)
+        services = ServiceFinder(node)
+        self.audit = AuditLog(self.audit_table, services)
+        self.erasures = ErasureTracker(node, config, self.audit)
         job_parts = JobParts(node, self._new_id)
         super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
         self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
@@ -183,6 +194,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
             NAMESPACE_STEP: NamespaceSteps(node).serve,
             CHANGE_JOB: self.serve_job_change,
             STORE_AUDIT: self.audit_table.serve,
+            FIND_SERVICES: services.serve,
+            **self.erasures.internal_methods,
             PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
             RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
         }
@@ -302,7 +315,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
             lambda each: self._node.router.partition_of(decode_id(each)),
             self._steer_batch,
             self.audit,
-            caller.name,
+            caller,
         )
 
     async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
@@ -577,8 +590,12 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
         """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
         if operation.audit is Audit.NONE:
             return await self._run_as(operation, request, caller)
+        is_of_cluster = operation.is_cluster_wide and caller.reaches_cluster  # No header may hide its record.
+        audited = await self.audit.begin(
+            replace(caller, namespace=DEFAULT) if is_of_cluster else caller, operation.name, request
+        )
         work = self._run_as(operation, request, caller)
-        return await self.audit.run(caller.name, operation.name, request, work, operation.audit is Audit.PER_ITEM)
+        return await self.audit.run(audited, work, operation.audit is Audit.PER_ITEM)
 
     async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         if caller.namespace and not operation.is_cluster_wide:
@@ -640,6 +657,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, WaitRpcs):
         try:
             return await self.execute(operation, request, grpc_caller())
         except AdminError as error:
+            if isinstance(error, Forbidden) and operation.audit is Audit.NONE:
+                self.deny(Denial(grpc_caller(), f"Admin/{operation.name}", error.message))
             namespace = grpc_caller().namespace  # A client needs it to compute ids, and its token may have chosen it.
             await context.abort(error.status, error.message, ((NAMESPACE_HEADER, namespace),) if namespace else ())
         except Exception:

@@ -71,7 +71,7 @@ class StateAdmin:
         size = page_size(request.page_size)
         response = self._list_one_key(request, size) if request.key else self._list_all_keys(request, size)
         if not response.objects and not request.page_token:
-            _check_keyed(catalog, request.service)
+            check_keyed(catalog, request.service)
         return response
 
     def read_list(self, catalog: Catalog, request: admin_pb2.ReadListRequest) -> admin_pb2.ReadListResponse:
@@ -83,7 +83,7 @@ class StateAdmin:
         group, name = t.object_group(request.service, request.key), request.name.encode()
         head = storage.get(t.LISTS, group, name)
         if head is None:
-            _check_keyed(catalog, request.service)
+            check_keyed(catalog, request.service)
             return admin_pb2.ReadListResponse()
         positions = range(request.position if request.HasField("position") else head.first, head.end)
         items = lists.read_page(storage, group, name, positions[:size], RESPONSE_BYTES_MAX)
@@ -91,7 +91,7 @@ class StateAdmin:
 
     async def edit_state(self, catalog: Catalog, request: admin_pb2.EditStateRequest) -> None:
         """Apply an edit. Raises InvalidRequest, NotFound, Refused, ResourceExhausted, Unavailable."""
-        _check_keyed(catalog, request.service)
+        check_keyed(catalog, request.service)
         _check_edit(request)
         partition, version = self._partition(request.service, request.key), request.version
         changes = tuple((entry.name.encode(), entry.value) for entry in request.set)
@@ -161,7 +161,7 @@ def _state_changed(request: admin_pb2.EditStateRequest, found: str) -> Refused:
     )
 
 
-def _check_keyed(catalog: Catalog, service: str) -> None:
+def check_keyed(catalog: Catalog, service: str) -> None:
     registered = catalog.services.get(service)
     if registered is None:
         raise NotFound(f"service {service[:80]!r} is not registered")

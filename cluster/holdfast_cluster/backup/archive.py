@@ -272,6 +272,11 @@ class GroupArchive:
     def part(self, id: SnapshotId, number: int) -> bytes:
         return self.archive.read(self.part_key(id, number))
 
+    def oldest_part(self) -> int | None:
+        """Return the index of the oldest snapshot that has a part, even if it is incomplete."""
+        names = (key.rpartition("/")[2] for key, _ in self._store.objects(f"{self.folder}/parts"))
+        return next((int(match[0]) for match in map(_CHUNK_NAME.match, names) if match), None)
+
     def part_keys_before(self, index: int) -> Iterator[str]:
         """Yield the keys of the parts of all snapshots before entry ``index``, including incomplete snapshots."""
         for key, _ in self._store.objects(f"{self.folder}/parts"):

@@ -30,7 +30,7 @@ from holdfast_cluster.backup.archive import (
     SnapshotId,
 )
 from holdfast_cluster.backup.object_store import BackupError, BadObject
-from holdfast_cluster.backup.retention import delete_expired, expired
+from holdfast_cluster.backup.retention import SNAPSHOTS_BEFORE_HORIZON, delete_expired, expired
 from holdfast_cluster.backup.snapshot_sources import SnapshotSource
 from holdfast_cluster.backup.threads import StoreThreads
 from holdfast_cluster.config.config import BackupConfig
@@ -398,16 +398,24 @@ class Archiver:
                 remaining = await shared.threads.run(group.snapshots)
                 # The newest snapshot never expires. If it is gone, `_check_snapshot` must find that out.
                 self.snapshots = [id for id in self.snapshots[:-1] if id in remaining] + self.snapshots[-1:]
-                self._retention_due = now + RETENTION_SECONDS
+                seconds = shared.config.retention_ms / 1_000 if self._erased_snapshots() else RETENTION_SECONDS
+                self._retention_due = now + min(seconds, RETENTION_SECONDS)
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(CHECK_SECONDS, shared.config.snapshot_interval_ms / 1_000)):
                     await self._changed.wait()
 
+    def _erased_snapshots(self) -> int:
+        """Count the snapshots that may hold erased values."""
+        erased_index = self._source.erased_index
+        return sum(id.applied_index < erased_index for id in self.snapshots)
+
     def _snapshot_is_due(self) -> bool:
         if self._newest is None or not self.restorable_from_ms or self.snapshots[-1] == self._doubted_snapshot:
             return True
-        if self.archived_index <= self._newest.required_index:
+        erased = self._erased_snapshots()  # They expire only when they have enough successors.
+        lacks_successors = erased > 0 and len(self.snapshots) - erased < SNAPSHOTS_BEFORE_HORIZON
+        if self.archived_index <= self._newest.required_index and not lacks_successors:
             return False
         is_old = self._shared.clock_ms() - self.snapshots[-1].time_ms >= self._shared.config.snapshot_interval_ms
         log_bytes_max = max(SNAPSHOT_LOG_BYTES_MIN, SNAPSHOT_LOG_SHARE * self._newest.stored_bytes)

@@ -49,7 +49,7 @@ class NodeBackup:
         results of `answer` on the other nodes that respond. Raises BackupError."""
         open_store(config.backup.url)  # A missing package must stop the start, rather than every upload.
         self.archivers: dict[int, Archiver] = {}
-        self.shared = Shared(config.backup, clock_ms, self._open_archive)
+        self.shared = Shared(config.backup, clock_ms, self.open_archive)
         self._manifest = Manifest(config.node.cluster, config.node.partitions, has_records=True)
         self._groups = [*range(config.node.partitions), *map(public_log_group, range(config.log.public_logs))]
         self.recorder = Recorder(
@@ -169,7 +169,7 @@ class NodeBackup:
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
 
-    async def _open_archive(self) -> Archive:
+    async def open_archive(self) -> Archive:
         """Return the cluster's archive, after checking that it exists and accepts writes. Raises BackupError."""
         loop = asyncio.get_running_loop()
         async with self._archive_lock:

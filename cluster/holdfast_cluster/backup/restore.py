@@ -37,6 +37,7 @@ from holdfast_log.node.succession import write_generation
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import PUBLIC_LOG_FIRST, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, NodeIdentity
+from holdfast_partition_processor.machine.audit import record_event
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.limits.rules import read_rules
@@ -236,6 +237,12 @@ class _Restore:
 
     # ------------------------------------------------------------ the new directory
 
+    def _record_restore(self, store: LmdbStore) -> None:
+        until = "" if self._until_ms is None else f" until_ms={self._until_ms}"
+        target = f"archive={self._archive.url.rpartition('/')[2]!r}{until} partitions={self._config.node.partitions}"
+        detail = "later changes, their records and later erasures are undone"
+        record_event(store, time.time_ns() // 1_000_000, "ClusterRestored", target, detail)
+
     async def _finish(
         self,
         stores: tuple[LmdbStore, ...],
@@ -260,6 +267,7 @@ class _Restore:
         with closing(wal):
             public_logs = [self._copy_public_log(number, wal) for number in range(self._config.log.public_logs)]
             self._require_complete(self._ends(logs, replays) | {end.number: end for end in public_logs if end})
+            self._record_restore(stores[CATALOG_PARTITION])
             for store, log, replay, index in zip(stores, logs, replays, indexes, strict=True):
                 group = RestoredGroup(replay.partition, index, log.time_ms, log.snapshot_id.time_ms, replay.waits_for)
                 self._result.groups.append(group)

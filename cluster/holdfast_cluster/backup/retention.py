@@ -12,6 +12,7 @@ from itertools import chain, islice, takewhile
 from holdfast_cluster.backup.archive import GroupArchive, SnapshotId
 
 DELETED_AT_ONCE = 1_000
+SNAPSHOTS_BEFORE_HORIZON = 2
 
 
 def expired(snapshots: Sequence[SnapshotId], horizon_ms: int) -> int:
@@ -20,7 +21,7 @@ def expired(snapshots: Sequence[SnapshotId], horizon_ms: int) -> int:
     Two snapshots from before the horizon stay, because the newer one may be ahead of the other partitions at that time.
     """
     older = sum(1 for _ in takewhile(lambda id: id.time_ms <= horizon_ms, snapshots))
-    return max(0, older - 2)
+    return max(0, older - SNAPSHOTS_BEFORE_HORIZON)
 
 
 def delete_expired(group: GroupArchive, horizon_ms: int) -> bool:

@@ -19,6 +19,7 @@ from holdfast_cluster.backup.threads import StoreThreads
 from holdfast_log.node.replica import Replica
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.erasure import ERASURE_MARK
 from holdfast_partition_processor.model.history import BACKUP_FORMAT
 
 PART_RETRY_SECONDS = (0.5, 2.0, 8.0)
@@ -36,11 +37,17 @@ class Uploaded(NamedTuple):
 
 
 class SnapshotSource(Protocol):
+    @property
+    def erased_index(self) -> int:
+        """Snapshots before this entry may hold erased values; 0 if nothing was erased."""
+
     async def upload(self, group: GroupArchive) -> Uploaded:
         """Take a snapshot and upload its parts. Raises BackupError, LogError, StoreError or OSError."""
 
 
 class PublicLogSnapshots:
+    erased_index = 0
+
     def __init__(self, replica: Replica, clock_ms: Callable[[], int]) -> None:
         self._replica = replica
         self._clock_ms = clock_ms
@@ -68,6 +75,10 @@ class PartitionSnapshots:
         self._lock = lock
         self._threads = threads
         self._deployments = deployments
+
+    @property
+    def erased_index(self) -> int:
+        return self._processor.storage.get(t.META, b"", ERASURE_MARK) or 0
 
     async def upload(self, group: GroupArchive) -> Uploaded:
         processor, token = self._processor, secrets.token_hex(8)

@@ -42,6 +42,8 @@ COMMANDS = {
     "workers": Entry("services.workers", "List workers and their versions, and roll back to a version."),
     "namespaces": Entry("services.namespaces", "List namespaces, set their quotas and exports, and delete them."),
     "state": Entry("data.state", "Read and edit the state of virtual objects and workflows."),
+    "erase": Entry("data.erasure", "Erase a key from the tables, the log and the backup."),
+    "erasures": Entry("data.erasure", "List the erasures, and what they wait for."),
     "sql": Entry("data.sql", "Query the cluster with SQL."),
     "awakeables": Entry("invocations.awakeables", "Complete awakeables that handlers wait for."),
     "mcp": Entry("invocations.mcp", "Serve handlers as tools for MCP clients."),

@@ -525,7 +525,7 @@ class AuditConfig(Section, frozen=True):
     ] = 90 * DAY
     records_max: Annotated[
         int,
-        Meta(ge=100, le=10**9, description="Records that are kept, not counting refusals. The oldest go first."),
+        Meta(ge=100, le=10**9, description="Records kept of each caller, not counting refusals. The oldest go first."),
     ] = 1_000_000
 
 

@@ -310,7 +310,7 @@ class IngressHttp:
         if isinstance(coordinates, routes.ByWorkflow):  # A run may exist for a workflow that is no longer registered.
             name = qualify(caller.namespace, coordinates.name)
             if not caller.covers(name):
-                raise IngressError(403, caller.not_covered(name))
+                raise ingress.forbid(caller, caller.not_covered(name), name)
             ingress.check_public_workflow(name)
             invocation_id = workflow_id(name, coordinates.key)
         else:

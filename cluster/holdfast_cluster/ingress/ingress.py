@@ -56,6 +56,7 @@ from holdfast_cluster.routing.messages import (
 )
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.caller import ANONYMOUS, Caller
+from holdfast_cluster.security.denials import Denial
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import (
@@ -178,12 +179,14 @@ class Ingress:
         catch_up: Callable[[Callable[[], None]], None] = lambda done: done(),
         tracing: IngressTracing | None = None,
         behind: Callable[[int], list[str]] = lambda _: [],
+        deny: Callable[[Denial], None] = lambda _: None,
     ) -> None:
         """``catch_up`` calls its argument once ``catalog`` holds everything that was registered before.
 
         ``behind`` returns the nodes that may be unable to read a log format.
         """
         self._behind = behind
+        self._deny = deny
         self._tracing = tracing
         self.options = options or IngressOptions()
         self.clock_ms = clock_ms
@@ -244,6 +247,11 @@ class Ingress:
             self.check_service(service, caller)
         return service
 
+    def forbid(self, caller: Caller, reason: str, service: str = "") -> IngressError:
+        """Report a request that its token does not allow, and return the error for it."""
+        self._deny(Denial(caller, "Ingress", reason, service))
+        return IngressError(403, reason)
+
     def check_service(self, service: str, caller: Caller) -> None:
         """Raise IngressError 403 or 404 if the caller is limited to services, and ``service`` is not one of them.
 
@@ -252,7 +260,7 @@ class Ingress:
         if caller.services is None:
             return
         if not caller.covers(service):
-            raise IngressError(403, caller.not_covered(service))
+            raise self.forbid(caller, caller.not_covered(service), service)
         if service not in self._catalog().services:
             raise self._unknown(UnknownService(f"service {service[:80]!r} is not registered"))
 
@@ -508,7 +516,7 @@ class Ingress:
                 try:
                     self._ask(request, Submit(command_for(event, self._catalog(), caller, self._new_id())))
                 except IngressError as error:
-                    request.refuse(error)
+                    request.refuse(self.forbid(caller, error.message) if error.code == 403 else error)
 
         overdue = self._loop.call_later(CATCH_UP_SECONDS_MAX, request.refuse, ingress_error.from_log(_no_leader(0)))
         if self.router.alone and self.router.ready:
@@ -727,7 +735,7 @@ class Ingress:
         if flow is not None and (caller := callee.caller) is not None and caller.services is not None:
             what = forbidden_use(self._catalog(), caller.services, flow, call_data.headers)
             if what is not None:
-                raise IngressError(403, caller.needs_all_services(what))
+                raise self.forbid(caller, caller.needs_all_services(what), callee.call.target.service)
         if flow is not None and flow.gather is not None and flow.gather.batch and len(body) > flow.gather.batch_bytes:
             raise IngressError(413, oversized_item(flow.gather, len(body)))
         # A leader of an earlier release would overlook a deadline, so it can't be left to refuse the call.

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
+from holdfast_cluster.admin.audit_tokens import TokenAudit
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
@@ -61,6 +62,7 @@ from holdfast_cluster.node.processes.log_proxy import LogProxy
 from holdfast_cluster.node.processes.sibling_status import SiblingStatus
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.node.start_failure import cannot_listen
+from holdfast_cluster.node.ui_audit import AuditedIngress
 from holdfast_cluster.node.write_problems import WriteProblems
 from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
 from holdfast_cluster.public_log.grpc_api import LogServicer
@@ -176,7 +178,7 @@ class Node:
         )
         self.ingress = Ingress(
             self.router, lambda: self.deployments.catalog, clock_ms, _ingress_options(config),
-            catch_up=self.deployments.catch_up, tracing=tracing, behind=self._cluster_behind,
+            catch_up=self.deployments.catch_up, tracing=tracing, behind=self._cluster_behind, deny=self.security.deny,
         )  # fmt: skip
         tokens = self.security.tokens
         signing_key = SigningKey(self)
@@ -202,7 +204,8 @@ class Node:
         self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
         log_servicer = LogServicer(self.public_logs, self._grpc_address, self._history)
         self.attention = Attention(self)
-        self.administration = administration = AdminServicer(self, config)
+        self.administration = administration = AdminServicer(self, config, self.security.deny)
+        self._token_audit = TokenAudit(tokens, administration.audit, Path(config.node.data_dir))
         self.queries = Queries(
             self,
             administration.cluster.status,
@@ -239,9 +242,11 @@ class Node:
         admin_http = AdminHttp(self, rest, self._siblings)
         serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
         secure = self.security.clients is not None
+        ui_calls = ingress_http if tokens is None else AuditedIngress(ingress_http, self.ingress, administration.audit)
+        serve_ui_calls = guard_http(ui_calls, tokens, Permission.CALL, checks_services=True)
         pages = Pages(
             serve_admin,
-            serve_calls,
+            serve_ui_calls,
             tokens,
             secure=secure,
             grpc_port=lambda: self.grpc.port,
@@ -364,6 +369,7 @@ class Node:
         for partition in log.hosted:
             if partition < config.node.partitions:  # the others are public logs
                 await self._open_processor(partition, log)
+        await self._token_audit.open()
 
     async def _open_processor(self, partition: int, log: LogNode) -> PartitionProcessor:
         """Open the tables and the processor of a hosted partition. Raises StoreError.
@@ -396,6 +402,7 @@ class Node:
     def _leadership_changed(self) -> None:
         self.router.changed()
         self.administration.jobs.wake()
+        self.administration.erasures.wake()
         if self._fabric is not None:
             self._format_upgrade.leadership_changed()
 
@@ -616,6 +623,7 @@ class Node:
         self.administration.blockages.close()
         await self._versions.close()
         await self.administration.jobs.close()
+        await self.administration.erasures.close()
         self._format_upgrade.close()
         self.deployments.close()
         if self.reconciler is not None:
@@ -634,6 +642,7 @@ class Node:
         )
         timer.cancel()
         self.ingress.close()
+        await self._token_audit.close()
         await self.administration.audit_table.close()
         if self.backup is not None:
             await self.backup.close()

@@ -34,7 +34,9 @@ from holdfast_log.node.succession import SUCCESSOR, write_generation, write_pred
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, UNFINISHED_RESTORE, NodeIdentity
+from holdfast_partition_processor.machine.audit import record_event
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model.history import start_new_history
@@ -169,6 +171,10 @@ async def rebuild(
                 groups.append(_copy_public_log(survivors, log, wal))
             if not accept_lost:
                 _require_all(groups, warnings)
+            if stores:
+                target = f"cluster={config.node.cluster!r} partitions={partitions}"
+                detail = "changes and records that no surviving replica had are lost"
+                record_event(stores[CATALOG_PARTITION], now_ms, "ClusterRecovered", target, detail)
             repairs = None
             if repartitions:
                 start_index = await _repartition(directory, stores, groups, partitions, start_index, now_ms, progress)

@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 
 from holdfast_cluster.admin.access.enforcement import check_reach
+from holdfast_cluster.admin.operations import Audit
 from holdfast_cluster.admin.servicer import OPERATIONS, AdminServicer
 from holdfast_cluster.http.message import JSON_TYPE, Request, Responder, is_cross_origin
 from holdfast_cluster.rest import (
@@ -34,6 +35,7 @@ from holdfast_cluster.rest import (
 from holdfast_cluster.rest.generated import generated_route
 from holdfast_cluster.rest.routes import VERSION_MAX, Reply, RestRequest, Routes, split_target
 from holdfast_cluster.routing.admin_error import AdminError, Forbidden
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.guards import http_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.sql.query import Queries
@@ -128,11 +130,15 @@ def _cancel(task: asyncio.Task[None]) -> None:
 
 
 async def _respond(request: RestRequest, responder: Responder, path: str) -> None:
+    is_audited = False
     try:
         _check_restrictions(request)
+        is_audited = any(each.audit is not Audit.NONE for each in request.route.operations)
         reply = await request.route.serve(request)
         content = reply.content
     except AdminError as error:
+        if isinstance(error, Forbidden) and not is_audited:
+            request.admin.deny(Denial(request.caller, f"{request.route.method} {path}", error.message))
         status = error.http_status or _HTTP_STATUSES.get(error.status, 500)
         responder.respond(status, JSON_TYPE, _error(error.message))
     except Exception:

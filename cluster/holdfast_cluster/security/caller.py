@@ -20,6 +20,8 @@ from holdfast_proto.workers import covers
 
 ANONYMOUS = "anonymous"
 """The caller's name on a node that requires no tokens."""
+CLI_AGENT = "holdfast-cli"
+"""The user agent of the command line, whose calls and approvals are audited."""
 HIDDEN = "(hidden)"
 """What a caller gets instead of a value that it may not see."""
 

@@ -15,9 +15,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.message import Refused, Request, Responder, Screening, screen
+from holdfast_cluster.http.message import Refused, Request, Responder, Screening, loggable, screen
 from holdfast_cluster.http.server_state import Handler
 from holdfast_cluster.security.caller import ANYONE, Caller, ForbiddenNamespace
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
 from holdfast_proto.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
@@ -41,6 +42,11 @@ def guard_http(
 
 def http_caller(request: Request) -> Caller:
     return request.caller if isinstance(request.caller, Caller) else ANYONE
+
+
+def route_of(request: Request) -> str:
+    """Describe a request for a `Denial`."""
+    return (request.method + b" " + loggable(request.target)).decode("latin-1")
 
 
 def _in_namespace(caller: Caller, request: Request) -> Caller:
@@ -105,10 +111,17 @@ class _HttpGuard(Screening):
         permission = needed if isinstance(needed, Permission) else needed(request)
         caller = tokens.admit(given, permission)
         if isinstance(caller, Refusal):
+            named = request.headers.get(_NAMESPACE_HEADER, b"").decode("latin-1") or None
+            tokens.report(given, named, route_of(request), caller.message(permission))
             raise Refused(caller.value[0], caller.message(permission))
-        if not self._checks_services and not caller.reaches_cluster:
-            raise Refused(403, caller.needs_cluster("this route"))
-        request.caller = _in_namespace(caller, request)
+        try:
+            if not self._checks_services and not caller.reaches_cluster:
+                raise Refused(403, caller.needs_cluster("this route"))
+            request.caller = _in_namespace(caller, request)
+        except Refused as refused:
+            if refused.status == 403:
+                tokens.deny(Denial(caller, route_of(request), refused.message))
+            raise
         if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
             request.head.is_allowed = lambda: tokens.peek(given, permission) is caller
         return True
@@ -191,6 +204,11 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         else:
             status = grpc.StatusCode.PERMISSION_DENIED
             message = caller.needs_cluster(path.rpartition(".")[2])
+        if self._tokens is not None and status is not grpc.StatusCode.INVALID_ARGUMENT:
+            if isinstance(caller, Refusal):
+                self._tokens.report(given, ",".join(named) or None, path.rpartition(".")[2], message)
+            else:
+                self._tokens.deny(Denial(caller, path.rpartition(".")[2], message))
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:

@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast_cluster.config.config import Config
 from holdfast_cluster.config.rules import missing_security_settings
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.tokens import Tokens
 from holdfast_log.runtime.tls import Tls, TlsFiles
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity
@@ -34,6 +35,10 @@ class Security(msgspec.Struct, frozen=True):
         context = self.endpoints.material.client
         context.check_hostname = True
         return context
+
+    def deny(self, denial: Denial) -> None:
+        if self.tokens is not None:
+            self.tokens.deny(denial)
 
     @property
     def scheme(self) -> str:

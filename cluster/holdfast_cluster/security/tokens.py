@@ -19,7 +19,8 @@ import shutil
 import stat
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
 from hmac import compare_digest
@@ -30,7 +31,8 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import Caller, ForbiddenNamespace
+from holdfast_cluster.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.security.permissions import (
     ROLES,
     ROLES_THAT_NAME_SERVICES,
@@ -181,6 +183,9 @@ class Tokens:
     def __init__(self, path: str) -> None:
         """Raises TokensError."""
         self.refused = Counter[Refusal]()
+        self.on_denied: Callable[[Denial], None] = lambda _: None
+        self.on_changed: Callable[[Mapping[str, Entry]], None] = lambda _: None
+        """Called with the entries of a changed file, before a request can use them."""
         self._path = path
         self._stamp = self._stat()
         self._entries: dict[str, Entry] = {}
@@ -194,6 +199,23 @@ class Tokens:
     def find(self, authorization: str) -> tuple[str, Entry] | None:
         """Return the name and the entry of a token, which may have expired, or None if it is unknown."""
         return find(self._current(), authorization)
+
+    def entries(self) -> Mapping[str, Entry]:
+        return self._current()
+
+    def deny(self, denial: Denial) -> None:
+        """Count and report a request that `admit` has passed, but that goes beyond its services or namespaces."""
+        self.refused[Refusal.FORBIDDEN] += 1
+        self.on_denied(denial)
+
+    def report(self, authorization: str | None, named: str | None, what: str, reason: str) -> None:
+        """Report a request that `admit` has refused, in the namespace that it names if its token allows that."""
+        caller = UNIDENTIFIED
+        if (found := self.find(authorization or "")) is not None:
+            caller = found[1].caller(found[0])
+            with suppress(BadNamespace, ForbiddenNamespace):
+                caller = caller.choose(named)
+        self.on_denied(Denial(caller, what, reason))
 
     def entry(self, name: str) -> Entry | None:
         return self._current().get(name)
@@ -237,7 +259,10 @@ class Tokens:
         now = time.monotonic()
         if now >= self._next_reload:
             self._next_reload = now + RELOAD_INTERVAL_SECONDS
+            before = self._entries
             self._refresh()
+            if self._entries is not before:
+                self.on_changed(self._entries)
         return self._entries
 
     def _refresh(self) -> None:

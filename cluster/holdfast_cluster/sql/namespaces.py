@@ -80,8 +80,16 @@ class NamespaceView:
         at = read.index(owner)
         for page in self._fetch(table, read, self.for_partitions(table, filters)):
             own = set(filter(self._is_own, {row[at] for row in page}))
+            if table == "audit_log" and not self._caller.reaches_cluster:
+                own.discard("")  # These records may concern the whole cluster.
             rows = [masked(row, renamed) for row in page if row[at] in own]
             yield [row[: len(columns)] for row in rows if all(test(row[place]) for place, test in tests)]
+
+    def rows_without_namespaces(
+        self, table: str, columns: tuple[str, ...], filters: tuple[Filter, ...]
+    ) -> Iterator[Sequence[Row]]:
+        """Do `rows` for a catalog without namespaces. Only audit records precede and outlast their namespace."""
+        yield from (self.rows if table == "audit_log" else self._fetch)(table, columns, filters)
 
     def for_partitions(self, table: str, filters: tuple[Filter, ...]) -> tuple[Filter, ...]:
         """Return filters on stored values that pass at least the rows which ``filters`` select."""

@@ -348,6 +348,8 @@ class _Query:
         if caller.namespace or caller.is_tenant or self._queries.may_have_namespaces:
             own = NamespaceView(fetch, caller)
             fetch, views = own.rows, [own]
+        else:
+            fetch = NamespaceView(fetch, caller).rows_without_namespaces
         if caller.is_restricted:
             registered = {local_name(each) for each in self._queries.catalog.services if caller.covers(each)}
             view = Visibility(fetch, msgspec.structs.replace(caller, namespace=DEFAULT), registered)  # Names are local.

@@ -28,6 +28,7 @@ from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
 from holdfast_cluster.routing.catalog_cache import CatalogCache
 from holdfast_cluster.security.caller import ForbiddenNamespace
+from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.tokens import Refusal, Tokens
@@ -175,7 +176,9 @@ class WorkersServicer:
         authorization = _metadata(context).get("authorization")
         namespace = grpc_caller().namespace
         await self._authorize(context, [qualify(namespace, service.name) for service in request.manifest.services])
-        caller, audited = audit.caller_name(authorization), pb.RegisterRequest(version=request.version)
+        caller, audited = grpc_caller().name, pb.RegisterRequest(version=request.version)
+        names = [qualify(namespace, service.name) for service in request.manifest.services]
+        record = audit.Audited(grpc_caller(), REGISTER_WORKER, audited, names[0] if len(names) == 1 else "")
         try:
             if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
                 raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
@@ -195,11 +198,11 @@ class WorkersServicer:
                     f"version {audited.version!r} is registered with other services, which the token {caller!r} may "
                     "not serve. Give each app and each release a HOLDFAST_VERSION of its own, or leave it unset"
                 )
-            self._audit.failed(caller, REGISTER_WORKER, audited, error.status, message)
+            self._audit.failed(record, error.status, message)
             await _abort(context, error.status, message)
         response = pb.RegisterResponse.FromString(answer)
         if response.created:
-            self._audit.done(caller, REGISTER_WORKER, audited)
+            self._audit.done(record)
             await self._audit.flush()
         return response
 
@@ -290,14 +293,19 @@ class WorkersServicer:
             message = f"deployment {deployment_id[:80]!r} is not a registered version of workers"
             await _abort(context, grpc.StatusCode.NOT_FOUND, message)
         if self._is_foreign(deployment):
-            name = audit.caller_name(_metadata(context).get("authorization"))
+            name = grpc_caller().name
             message = f"the token {name!r} may not serve all services of {deployment.id}"
-            await _abort(context, grpc.StatusCode.PERMISSION_DENIED, message)
+            await self._deny(context, message)
         return deployment
 
-    async def _authorize(self, context: Context, services: Iterable[str]) -> None:
+    async def _authorize(self, context: Context, services: Sequence[str]) -> None:
         if (problem := self._token_problem(_metadata(context).get("authorization"), services)) is not None:
-            await _abort(context, grpc.StatusCode.PERMISSION_DENIED, problem)
+            await self._deny(context, problem, next((each for each in services if not grpc_caller().covers(each)), ""))
+
+    async def _deny(self, context: Context, reason: str, service: str = "") -> None:
+        if self._tokens is not None:
+            self._tokens.deny(Denial(grpc_caller(), "Workers", reason, service))
+        await _abort(context, grpc.StatusCode.PERMISSION_DENIED, reason)
 
     def _token_problem(self, authorization: str | None, services: Iterable[str]) -> str | None:
         """Return why the token may not serve ``services``, or None if it may."""
@@ -310,7 +318,7 @@ class WorkersServicer:
         except ForbiddenNamespace as error:
             return str(error)
         if excluded := [local_name(service) for service in services if not caller.covers(service)]:
-            name = audit.caller_name(authorization)
+            name = grpc_caller().name
             return f"the token {name!r} may not serve {one_line(', '.join(excluded), 200)}"
         return None
 

@@ -68,6 +68,7 @@ class Housekeeper:
         self._on_failure = on_failure
         self._preparing = False
         self._rewriting: Segment | None = None
+        self._jobs = 0  # removals, and reads of entries to move, that are under way
         self._reserved_bytes = min(RESERVED_BYTES_MAX, options.segment_bytes // 8)
 
     def check(self) -> None:
@@ -78,6 +79,7 @@ class Housekeeper:
             self._prepare()
         dead = self._wal.take_dead()
         if dead:
+            self._jobs += 1
             self._submit(lambda: self._wal.remove(dead), self._removed)
             if self._rewriting in dead:
                 self._rewriting = None
@@ -131,22 +133,40 @@ class Housekeeper:
 
     # ------------------------------------------------------------ old segments
 
+    def retire(self) -> bool:
+        """Start replacing all present segments. Return False while entries are being read: they may be trimmed ones."""
+        if self._jobs:
+            return False
+        self._wal.is_retiring = True
+        self.check()
+        return True
+
+    @property
+    def has_retired(self) -> bool:
+        """Whether the segments from before the last `retire` are gone from the disk."""
+        return not (self._wal.is_retiring or self._jobs or self.stopped) and self._wal.oldest_retired() is None
+
     def _removed(self, _: None, error: BaseException | None) -> None:
+        self._jobs -= 1
         if error is not None:
             self._on_failure(error)
 
     def _rewrite(self) -> None:
         options = self._options
-        segment = self._wal.mostly_dead(options.rewrite_segments_behind, options.rewrite_live_share_max)
+        segment = self._wal.oldest_retired() or self._wal.mostly_dead(
+            options.rewrite_segments_behind, options.rewrite_live_share_max
+        )
         if segment is None or self.shortage is not None:
             return
         self._rewriting = segment
+        self._jobs += 1
         locations = self._wal.locations_in(segment)
         self._submit(lambda: self._wal.fetch(locations), lambda entries, error: self._moved(locations, entries, error))
 
     def _moved(
         self, locations: Sequence[EntryLocation], entries: list[Entry] | None, error: BaseException | None
     ) -> None:
+        self._jobs -= 1
         if entries is None:
             assert error is not None
             self._on_failure(error)

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from holdfast_log.record import NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
+from holdfast_log.record import FLAG_MOVED, NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
 from holdfast_log.runtime.files import Disk, with_filename, write_all
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import Entry, Trimmed
@@ -86,6 +86,9 @@ class Wal:
         """Bytes of an unfinished flush that the recovery scan discarded."""
         self.flush_latency = LatencyCounts()
         """Duration of each write and fdatasync, measured in the disk thread."""
+        self.is_retiring = False
+        """Set it to end the current segment early, and to retire it with all before it. That flush clears it."""
+        self._retired_through = 0  # segments up to this sequence are rewritten, however much of them is live
         self._directory = directory
         self._disk = disk
         self._identity = identity
@@ -171,7 +174,8 @@ class Wal:
         if not body_bytes:
             body_bytes = sum([len(record.payload) for record in records]) + RECORD_HEADER_BYTES * len(records)
         span = flush_span(body_bytes)
-        if self._current.position + span > self._current.size:
+        retires = self.is_retiring and self._can_retire(records)
+        if retires or self._current.position + span > self._current.size:
             if self._in_flight:
                 return None  # the state repeated at the head of a new segment must be durable first
             state = self._state_records()
@@ -180,6 +184,8 @@ class Wal:
             if not self._roll(span):
                 return None
             records = [*state, *records]
+            if retires:
+                self.is_retiring, self._retired_through = False, self._current.sequence - 1
         number, segment = self._next_flush, self._current
         parts, sizes, self._chain = encode_records(records, self._chain, self._seed)
         head = encode_flush_header(FlushHeader(number, body_bytes, len(records), self._chain), self._seed)
@@ -189,6 +195,10 @@ class Wal:
         self._next_flush += 1
         self._in_flight.append(flush)
         return flush
+
+    def _can_retire(self, records: Sequence[Record]) -> bool:
+        """No flush waits for a retirement. Moved entries stay in the old segment, since they may be trimmed by now."""
+        return self._prepared is not None and not self._in_flight and not any(r.flags & FLAG_MOVED for r in records)
 
     def write_flush(self, flush: Flush) -> None:
         """Write ``flush`` and make it durable (disk thread).
@@ -252,12 +262,18 @@ class Wal:
     @property
     def housekeeping_idle(self) -> bool:
         """Whether there is only one segment and it is at most half full, the usual state under light load."""
-        few = len(self._segments) == 1 and not self._discarded
+        few = len(self._segments) == 1 and not self._discarded and not self.is_retiring
         return few and not self._roll_waits and self._current.position <= self._current.size // 2
 
     def needs_segment(self) -> bool:
-        """Return whether to prepare the next segment: the current one is half full, or a flush is waiting."""
-        return self._prepared is None and (self._roll_waits or self._current.position > self._current.size // 2)
+        """Return whether to prepare the next segment: the current one is half full or retiring, or a flush waits."""
+        is_wanted = self._roll_waits or self.is_retiring or self._current.position > self._current.size // 2
+        return self._prepared is None and is_wanted
+
+    def oldest_retired(self) -> Segment | None:
+        """Return a retired segment that `take_dead` has not detached yet."""
+        oldest = next(iter(self._segments.values()))
+        return oldest if oldest.sequence <= self._retired_through else None
 
     def available_bytes(self) -> int:
         """Return how many bytes can be written without creating another segment."""

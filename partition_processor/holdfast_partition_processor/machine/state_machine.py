@@ -29,6 +29,7 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_limit_rule,
     apply_set_version_use,
 )
+from holdfast_partition_processor.machine.erasure import apply_erase_key, apply_mark_erasure
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave, apply_update_rules
 from holdfast_partition_processor.machine.gathering.verdicts import apply_verdict
@@ -94,6 +95,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
 from holdfast_partition_processor.model.audit import RecordAudit
+from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_partition_processor.model.tables import Storage
@@ -219,6 +221,8 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.RunJobItem: apply_run_job_item,
     DeleteJob: apply_delete_job,
     RecordAudit: apply_record_audit,
+    EraseKey: apply_erase_key,
+    MarkErasure: apply_mark_erasure,
     **dict.fromkeys(get_args(c.Many), _apply_many),
 }
 assert set(_APPLY) == set(get_args(c.Command)), "each command is applied"

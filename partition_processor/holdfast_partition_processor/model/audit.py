@@ -8,7 +8,15 @@ import msgspec
 
 RECORD_ID_BYTES = 16
 REFUSALS_MAX = 10_000
-"""Records of refused requests that are kept. They have their own limit, so that they can't displace other records."""
+"""Refusals that are kept of each caller. They have their own limit, so that they can't displace other records."""
+
+CLUSTER = ""
+"""The caller in the cluster's own records. No setting lowers the next two limits, so these outlast all others."""
+CLUSTER_RETENTION_MS_MIN = 400 * 86_400_000
+CLUSTER_RECORDS_MAX = 100_000
+"""For each of its operations."""
+SETTINGS = b"audit retention", b"audit records max"
+"""The keys in META of the settings in the latest `RecordAudit`."""
 
 LAST_RECORD = b"audit last"
 """The key in META of the newest record's number."""
@@ -32,7 +40,9 @@ class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
     target: str  # The request's names and numbers, without values.
     outcome: AuditOutcome
     detail: str = ""  # The error's message, or the id of what the operation created.
-    service: str = ""  # The service that the request concerns, if it is known to be a single one.
+    service: str = ""
+    """The stored name of the service that the request concerns. If it is not known to be a single one, the local name
+    is empty, which leaves the prefix of the request's namespace."""
 
 
 class RecordAudit(msgspec.Struct, frozen=True, array_like=True, tag=75):
@@ -40,5 +50,5 @@ class RecordAudit(msgspec.Struct, frozen=True, array_like=True, tag=75):
 
     records: tuple[AuditRecord, ...]
     retention_ms: int
-    records_max: int  # Not counting refusals.
+    records_max: int  # For each caller, not counting refusals.
     request: int = 0

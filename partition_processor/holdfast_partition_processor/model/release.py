@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.audit import RecordAudit
+from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
@@ -54,6 +55,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
         c.HoldAnswered, c.ReleaseHold, c.LendHold, c.ReturnHold, c.KeepHold, c.FindDeadlock, c.EndDeadlock,
         c.PublishEvent, c.AwaitEvent, c.WithdrawWait, c.CancelByEvent, c.RefuseCall,
         c.SetVersionUse, c.MoveInvocation,
+        EraseKey, MarkErasure,
         PutNamespace, CloseNamespace, DeleteContent, ReopenNamespace,
         c.ResetInvocation, c.ResetCallee,
         c.JoinGathering, c.LeaveGathering, c.GatheringVerdict,
@@ -81,6 +83,10 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
 
+AUDIT_SHARES_FORMAT = 4
+"""From this format on, each caller has its own limit of audit records, and deleting records is recorded."""
+ERASURE_FORMAT = 4
+"""Introduced erasures."""
 SUSPECTS_FORMAT = 4
 """From this format on, a crash uses up attempts only of the invocation that is blamed for it."""
 ENDINGS_FORMAT = 4

@@ -63,7 +63,7 @@ JOB_IDS             b""                      job id                          inv
 JOB_PARTS           b""                      job id                          JobPart
 JOB_ITEMS           job id                   sortable invocation id          JobItem
 AUDIT               b""                      number u64                      AuditRecord
-AUDIT_INDEX         kind                     record's id or number           empty; see `machine.audit`
+AUDIT_INDEX         kind or share            record's id or number           see `machine.audit`
 
 ``object`` is a length-prefixed service name followed by the key; ``attribute`` is a length-prefixed name followed by
 the value. All numbers are big-endian, so that keys sort numerically.

@@ -61,8 +61,9 @@ class Compaction:
     From then on, all writes must go through `write`. They may run in one thread while `step` runs in another.
     """
 
-    def __init__(self, file: StoreFile, applied_index: int, map_bytes_initial: int) -> None:
-        """Raises StoreFull or OSError."""
+    def __init__(self, file: StoreFile, applied_index: int, map_bytes_initial: int, *, scrubs: bool) -> None:
+        """With ``scrubs``, the copy has no remains of deleted rows. Raises StoreFull or OSError."""
+        self.scrubbed_index = applied_index if scrubs else 0
         self.failure: BaseException | None = None
         """Once this is set, the copy must not replace the file."""
         self.path = file.compaction_directory / file.path.name
@@ -113,7 +114,7 @@ class Compaction:
     def step(self) -> None:
         """Copy the file, or write the present backlog to the copy. Raises StoreError, OSError or LMDB's errors."""
         if self._copy is None:
-            self._copy_index = self._file.copy(self.path)
+            self._copy_index = (self._file.rewrite if self.scrubbed_index else self._file.copy)(self.path)
             self._copy = StoreFile.open(self.path.parent, self._file.partition, self._map_bytes_initial, sync=False)
         else:
             self._rounds += 1

@@ -8,17 +8,19 @@ import grpc
 import pytest
 
 from holdfast_cluster.admin import audit_table
-from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.audit import Audited, AuditLog
 from holdfast_cluster.admin.operations import Audit, operation
 from holdfast_cluster.admin.servicer import OPERATIONS
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_cluster.rest.dispatch import ROUTES
 from holdfast_cluster.routing.admin_error import Unavailable
+from holdfast_cluster.security import denials
+from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.permissions import Permission
-from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2, ingress_pb2_grpc
-from tests.cluster.admin.live_node import TOKENS, live_node
+from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node
 from tests.cluster.backup.site import Site, flush
 from tests.waiting import SECONDS_MAX, until
 
@@ -101,8 +103,14 @@ async def test_refused_requests_cannot_fill_the_table_or_displace_changes(live, 
     for who in (None, "eve", *["ada"] * 5):
         assert (await live.request("POST", f"/jobs/{'x' * 3_000}/cancel", who=who))[0] in (401, 403, 404)
     found = await records(live)
-    assert summary(found) == [("ada", "ResumeCluster", "done"), *[("ada", "CancelJob", "refused")] * 3]
-    assert (found[-1]["number"], len(json.dumps(found[-1])) < 1_000) == (6, True)
+    assert summary(found) == [
+        ("ada", "ResumeCluster", "done"),
+        *[(who, "AccessDenied", "refused") for who in ("(unidentified)", "eve")],
+        *[("ada", "CancelJob", "refused")] * 2,
+        ("", "AuditRecordsPruned", "done"),
+        ("ada", "CancelJob", "refused"),
+    ]
+    assert (found[-1]["number"], max(len(json.dumps(each)) for each in found) < 1_000) == (9, True)
 
 
 async def test_changes_succeed_while_the_table_is_down_and_their_records_survive_a_restart(tmp_path, monkeypatch):
@@ -141,12 +149,111 @@ async def test_a_record_whose_answer_was_lost_is_stored_once_and_dropped_ones_ar
     ]
 
 
-async def test_records_expire_without_new_ones(tmp_path):
-    async with live_node(tmp_path, {"audit.retention": "1s"}) as live:
+async def test_a_start_with_a_short_retention_leaves_records_that_outlast_it(tmp_path):
+    async with live_node(tmp_path, has_app=False) as live:
         await live.ok("POST", "/cluster/resume")
-        storage = live.node.processors[0].storage
-        assert storage.get(t.META, b"", b"audit last") == 1
-        await until(lambda: not [*storage.scan(t.AUDIT, b""), *storage.scan_groups(t.AUDIT_INDEX, b"")])
+    async with live_node(tmp_path, {"audit.retention": "1s"}, has_app=False) as live:
+        await live.poll("/audit?operation=AuditRecordsPruned", lambda page: page["records"])
+        await live.ok("POST", "/cluster/resume")
+        await live.poll("/audit?caller=ada", lambda page: not page["records"])
+        changed, *pruned = await records(live)  # There are two if a day has ended.
+        assert (changed["operation"], pruned[0]["target"]) == ("AuditSettingsChanged", "retention_ms=1000")
+        assert sum(int(each["detail"].removeprefix("count=")) for each in pruned) == 2
+
+
+async def test_a_caller_displaces_only_its_own_records(tmp_path):
+    async with live_node(tmp_path, {"audit.records_max": 100}, has_app=False) as live:
+        await live.ok("POST", "/cluster/resume")
+        audit = live.node.administration.audit
+        for _ in range(350):
+            audit.done(Audited(Caller("bob"), "ResumeSchedule", pb.ScheduleRequest()))
+        await audit.flush()
+        callers = [each["caller"] for each in await records(live, "page_size=1000")]
+        assert (callers[0], callers.count("bob"), "" in callers) == ("ada", 100, True)
+
+
+async def test_records_name_the_service_of_an_id_but_not_to_a_token_of_another_service(live):
+    [one], [other] = await live.delayed(1, "mail"), await live.delayed(1)
+    assert (await live.request("PATCH", f"/invocations/{other}/kill", who="bob"))[0] == 404
+    await live.ok("POST", "/internal/invocations_batch_operations/kill", {"invocation_ids": [one, other]})
+    await live.ok("PATCH", f"/invocations/{one}/purge")
+    await live.cli("schedules", "create", "nightly", "mail/fail", '"x"', "--every", "1d")
+    await live.ok("DELETE", "/schedules/nightly")
+    await live.cli("limits", "set", "mail/fail", "--at-once", "0")
+    refused, *found = await records(live, who="bob")
+    expected = ["KillInvocation", "PurgeInvocation", "PutSchedule", "DeleteSchedule", "SetLimit"]
+    assert (refused["service"], [each["operation"] for each in found], other in str(found)) == ("", expected, False)
+
+
+async def test_calls_and_approvals_of_people_are_recorded_without_values(live):
+    napping = await live.send("/mail/nap/send")
+    first, second = (encode_awakeable_id(decode_invocation_id(napping), index) for index in (17, 18))
+    for _ in range(3):  # Equal requests must not take a shortcut.
+        sent = await live.ok("POST", "/ui/call/mail/nap/send", "s3cret")
+    await live.request("POST", "/ui/call/mail/fail", "s3cret")
+    await live.ok("POST", f"/ui/call/restate/awakeables/{first}/resolve", "s3cret")
+    await live.ok("POST", f"/ui/call/holdfast/invocation/{napping}/signal/go", "s3cret")
+    await live.cli("awakeables", "reject", second, "s3cret")
+    await live.cli("invocations", "signal", napping, "go", '"s3cret"')
+    await live.cli("call", "mail/fail", '"s3cret"')
+    found = await records(live, "service=mail")
+    names = [*["Send"] * 3, "Invoke", "ResolveAwakeable", "Signal", "RejectAwakeable", "Signal", "Invoke"]
+    assert summary(found) == [("ada", f"Ingress/{name}", "done") for name in names]
+    assert (found[2]["detail"], "s3cret" in str(found)) == (sent["invocationId"], False)
+
+
+async def test_denials_are_recorded_at_a_bounded_rate_for_each_caller(tmp_path, monkeypatch):
+    monkeypatch.setattr(denials, "RECORDS_MAX", 5)
+    monkeypatch.setattr(denials, "WINDOW_SECONDS", 3_600)
+    async with live_node(tmp_path) as live:
+        for number in range(20):
+            await live.request("POST", f"/jobs/{number}/cancel?secret=s3cret", who="eve")
+        await live.request("POST", "/orders/nap", "x", "bob", live.node.http.port)
+        await live.request("GET", "/services/orders", who="bob")
+        await live.request("GET", "/metrics", who="bob")
+        await live.request("GET", "/services", who="bob", headers={"holdfast-namespace": "other"})
+        await live.cli("state", "get", "signup", who="bob")
+        assert live.node.security.tokens.refused.total() == 25
+    async with live_node(tmp_path, has_app=False) as live:
+        await live.poll("/audit?search=count=15", lambda page: page["records"])
+        found = await records(live, "operation=AccessDenied")
+        assert [each["caller"] for each in found] == [*["eve"] * 5, *["bob"] * 5, "eve"]
+        assert (found[5]["service"], "s3cret" in str(found)) == ("orders", False)
+
+
+async def test_changes_of_the_tokens_are_recorded_also_across_a_restart(tmp_path, monkeypatch):
+    async with live_node(tmp_path, has_app=False):
+        monkeypatch.setitem(ENTRIES, "eve", 'role = "admin"')
+    async with live_node(tmp_path, has_app=False) as live:
+        (tmp_path / "edited").write_text((tmp_path / "tokens.toml").read_text().replace("[bob]", "[rob]"))
+        (tmp_path / "edited").chmod(0o600)
+        (tmp_path / "edited").replace(tmp_path / "tokens.toml")
+        await live.poll("/audit", lambda page: len(page["records"]) == 3)
+        found = await records(live)
+        assert [each["operation"] for each in found] == ["TokenChanged", "TokenRemoved", "TokenAdded"]
+        assert ("role='admin'" in found[0]["target"], "role='read-only'" in found[0]["detail"]) == (True, True)
+
+
+async def test_a_namespace_sees_only_its_records_and_cannot_hide_a_change_of_the_cluster(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENTRIES, "eve", 'role = "read-only"\nnamespaces = ["default"]')
+    staging = {"holdfast-namespace": "staging"}
+    async with live_node(tmp_path, has_app=False) as live:
+        await live.ok("POST", "/cluster/resume", headers=staging)
+        await live.request("DELETE", "/schedules/nightly", headers=staging)
+        await live.request("POST", "/erasures", {"service": "cart", "key": "k"}, headers=staging)
+        in_staging = [("DeleteSchedule", ""), ("EraseKey", "cart")]
+        for who, headers, expected in (
+            ("ada", {}, [("ResumeCluster", "")]),
+            ("ada", staging, in_staging),
+            ("eve", {}, []),
+        ):
+            listed = (await live.ok("GET", "/audit", who=who, headers=headers))["records"][::-1]
+            query = {"query": "SELECT operation, service FROM audit_log ORDER BY number"}
+            rows = (await live.ok("POST", "/query", query, who, headers=headers | {"accept": "application/json"}))[
+                "rows"
+            ]
+            for found in (listed, rows):
+                assert [(each["operation"], each.get("service") or "") for each in found] == expected
 
 
 async def test_records_and_jobs_are_in_the_backup(tmp_path):
@@ -158,7 +265,8 @@ async def test_records_and_jobs_are_in_the_backup(tmp_path):
         await flush(live.node)
     assert (await site.restore("--set", "log.segment_size=1MiB")).exit_code == 0
     async with live_node(tmp_path, {"node.data_dir": str(tmp_path / "new")}, has_app=False) as live:
-        assert (await records(live))[:1] == before
+        *kept, restore = await records(live)
+        assert (kept[:1], restore["operation"]) == (before, "ClusterRestored")
         assert await live.ok("GET", f"/jobs/{job['id']}") == job
         assert len((await live.ok("GET", f"/jobs/{job['id']}/items"))["items"]) == 3
 
@@ -207,7 +315,7 @@ async def test_a_new_rpc_of_any_service_is_audited_unless_it_is_declared_otherwi
 def test_the_log_line_of_an_uncertain_failure_says_that_the_outcome_is_unknown(caplog):
     caplog.set_level(logging.INFO, "holdfast_cluster.admin.audit")
     for status in grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.NOT_FOUND:
-        AuditLog().failed("ada", "KillInvocation", pb.InvocationRequest(id="inv_1"), status, "no")
+        AuditLog().failed(Audited(Caller("ada"), "KillInvocation", pb.InvocationRequest(id="inv_1")), status, "no")
     assert [line.partition(": ")[2] for line in caplog.messages] == [
         "refused, no; the outcome is unknown",
         "refused, no",

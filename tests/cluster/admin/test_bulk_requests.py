@@ -8,9 +8,11 @@ from types import SimpleNamespace
 
 import grpc
 
+from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.invocations.steering import BATCH_SIZE, steer_many
 from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, Unavailable
+from holdfast_cluster.security.caller import ANYONE
 from holdfast_proto import admin_pb2 as pb
 
 DONE = pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE)
@@ -39,13 +41,14 @@ async def steered(
         return pb.InvocationResponse(outcome=pb.InvocationResponse.DONE)
 
     audit = SimpleNamespace(
-        done=lambda caller, method, about: audited.extend(about.ids),
-        failed=lambda caller, method, about, status, reason: audited.append(f"{about.id}: {reason}"),
+        services_of=AuditLog().services_of,
+        done=lambda about: audited.extend(about.request.ids),
+        failed=lambda about, status, reason: audited.append(f"{about.request.id}: {reason}"),
     )
 
     request = pb.SteerInvocationsRequest(method=method, ids=ids)
     async with asyncio.timeout(10):
-        answer = await steer_many(request, execute, partition_of, run_batch, audit, "ada")
+        answer = await steer_many(request, execute, partition_of, run_batch, audit, ANYONE)
     return list(answer.invocations), singly, audited
 
 

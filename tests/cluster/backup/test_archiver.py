@@ -33,6 +33,8 @@ class Leader:
         self.may_snapshot.set()
         self.tokens = itertools.count()
 
+    erased_index = 0
+
     def confirm_read(self, done):
         done(self.confirmation)
 

@@ -21,6 +21,7 @@ READ_ONLY = {
     *(("log", name) for name in ("read", "tail", "find-tail")),
     *(("jobs", name) for name in ("list", "describe", "wait", "items")),
     ("audit",),
+    ("erasures",),
     ("limits", "list"),
     ("namespaces", "list"),
     *(("schedules", name) for name in ("list", "describe", "next")),

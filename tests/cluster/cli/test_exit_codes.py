@@ -76,6 +76,8 @@ CLIENT_COMMANDS = [
     ("jobs", "list"),
     *(("jobs", verb, "job_1") for verb in ("describe", "wait", "items", "cancel")),
     ("audit",),
+    ("erasures",),
+    ("erase", "counter", "k", "--yes"),
     ("limits", "list"),
     ("limits", "set", "bank", "--at-once", "1"),
     ("limits", "reset", "bank"),

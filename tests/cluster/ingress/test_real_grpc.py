@@ -109,6 +109,8 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "ListJobs": (S.OK, ""),
         "ListNamespaces": (S.OK, ""),
         "ListAuditRecords": (S.OK, ""),
+        "EraseKey": (S.INVALID_ARGUMENT, "needs a service and a key"),
+        "ListErasures": (S.OK, ""),
         "ListTroubles": (S.OK, ""),
         "Query": (S.INVALID_ARGUMENT, "empty"),
         "GetInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),

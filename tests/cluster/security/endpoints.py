@@ -116,6 +116,7 @@ _REST: dict[str, tuple[str, Any]] = {
     "PUT /limits/rules/{pattern}": ("", {"at_once": 9}),
     "PUT /limits/rules": ("", [{"pattern": "acme"}]),
     "POST /limits/rules/bulk-delete": ("", [{"pattern": "acme"}]),
+    "POST /erasures": ("", {"service": "{service}", "key": "unused", "dry_run": True}),
     "POST /jobs": ("", {"action": "purge", "filter": {"service": "{service}", "handler": "none"}}),
     "POST /jobs/preview": ("", {"action": "purge", "filter": {"service": "{service}"}}),
 }
@@ -244,6 +245,8 @@ def _fields(method: Any, data: Data) -> dict[str, Any]:
         "JobRequest": {"id": data.job},
         "ListJobItemsRequest": {"id": data.job},
         "ListAuditRecordsRequest": {},
+        "EraseKeyRequest": {"service": data.service, "key": "unused", "dry_run": True},
+        "ListErasuresRequest": {},
         "SetLimitRequest": {"rule": {"pattern": f"{data.service}/hold", "at_once": 9}},
         "QueryRequest": {"statement": "SELECT * FROM sys_journal"},
         "GetStatusRequest": {"with_findings": True},

@@ -598,6 +598,8 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "add-job-items": lambda world, words: c.AddJobItems(words[0], tuple(map(world.id_of, words[1:])), 1),
     "advance-job": lambda _, words: c.AdvanceJobPart(words[0], PartStage[words[1].upper()], 1),
     "run-job-item": _run_job_item,
+    "erase-key": lambda _, words: c.EraseKey(words[0], words[1], 1),
+    "mark-erasure": lambda _, words: c.MarkErasure(1),
     "delete-job": lambda _, words: c.DeleteJob(words[0], 1),
     "audit": _audit,
     "pause-partition": lambda _, words: c.SetPartitionPaused(True, 1),

@@ -188,7 +188,8 @@ class Formatter:
             case "audit":
                 return str(int.from_bytes(sub, "big"))
             case "audit_index":
-                return f"{group.decode()} {int.from_bytes(sub, 'big') if len(sub) == 8 else sub.decode()}"
+                id = sub.decode() if sub.endswith(b"...") else sub[:4].hex()
+                return f"{group.decode()} {int.from_bytes(sub, 'big') if len(sub) == 8 else id}"
             case "event_topics" | "event_cursors" | "event_publications":
                 return sub[-2:].hex()
             case "events_kept":

@@ -305,6 +305,8 @@ commands = st.one_of(
     st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small, st.booleans()),
     st.builds(c.AdvanceJobPart, texts, st.sampled_from(PartStage), small),
     st.builds(c.RunJobItem, texts, ids, numbers, job_actions, texts, small),
+    st.builds(c.EraseKey, texts, texts, small),
+    st.builds(c.MarkErasure, small),
     st.builds(c.DeleteJob, texts, small),
     st.builds(c.RecordAudit, st.lists(audit_records, max_size=3).map(tuple), numbers, numbers, small),
 )

@@ -99,6 +99,8 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.AddJobItems: "add-job-items ",
         c.AdvanceJobPart: "advance-job ",
         c.RunJobItem: "run-job-item ",
+        c.EraseKey: "erase-key ",
+        c.MarkErasure: "mark-erasure",
         c.DeleteJob: "delete-job ",
         c.RecordAudit: "audit ",
     }

@@ -274,3 +274,24 @@ def test_the_backlog_can_tell_a_deleted_row_from_every_row_of_a_table(table):
     msgspec.msgpack.Decoder(table.row | None)
     with pytest.raises(msgspec.ValidationError):
         table.decoder().decode(msgspec.msgpack.encode(None))
+
+
+async def test_scrubbing_leaves_no_deleted_key_in_the_inner_pages_and_loses_no_change(partition, monkeypatch):
+    monkeypatch.setattr("holdfast_partition_processor.tables.store_file.REWRITE_COMMIT_BYTES", 5_000)
+    for number in range(500):
+        partition.store.put(t.STATE, b"g", b"%03d erased" % number, bytes(number % 90))
+        for storage in (partition.store, partition.memory):
+            storage.put(t.STATE, b"g", b"%03d stays" % number, bytes(200))
+    await partition.write()
+    assert not partition.store.scrub(partition.index + 1), "that entry is not in the file yet"
+    for number in range(500):
+        partition.store.delete(t.STATE, b"g", b"%03d erased" % number)
+    await partition.write()
+    deleted, copying = partition.index, Gate(monkeypatch, StoreFile, "rewrite", after=True)
+    assert not partition.store.scrub(deleted)
+    await copying.reached()
+    await partition.write()
+    copying.open()
+    await until(lambda: partition.store.scrub(deleted))
+    assert b"erased" not in (partition.directory / "data.mdb").read_bytes()
+    await partition.check_and_close()

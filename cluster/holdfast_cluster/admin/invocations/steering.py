@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,12 +18,13 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.audit import Audited, AuditLog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
 from holdfast_cluster.admin.jobs.actions import NEW_IDENTITY
 from holdfast_cluster.admin.leader_requests import STATUSES, EarlierRelease
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
+from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -180,14 +182,13 @@ async def steer_many(
     partition_of: Callable[[str], int],
     run_batch: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
     audit: AuditLog,
-    caller: str,
+    caller: Caller,
 ) -> pb.SteerInvocationsResponse:
     """Serve SteerInvocations. Raises InvalidRequest.
 
     Args:
         execute: Runs and audits the rpc with the given name, for one invocation.
         run_batch: Runs `steer_batch` on a partition's leader.
-        caller: The caller's name for the audit log.
     """
     method, ids = request.method, request.ids
     if not _SINGLE_METHODS.fullmatch(method):
@@ -213,6 +214,7 @@ async def steer_many(
     if method not in COMMANDS:
         return pb.SteerInvocationsResponse(invocations=await run_in_batches(ids, one))
     unique = list(dict.fromkeys(ids))
+    services = await audit.services_of(caller, unique)
     found: dict[str, pb.SteeredInvocation] = {}
     runs_all_waves = not request.wave and method in ENDING_METHODS and len(unique) > 1
     remaining, wave = unique, 1 if runs_all_waves else request.wave
@@ -223,12 +225,18 @@ async def steer_many(
             postponed = {}  # The caller runs the later waves.
         found.update((each, answer) for each, answer in answers.items() if each not in postponed)
         remaining, wave = list(postponed), min(postponed.values(), default=0)
-    done = [each for each, answer in found.items() if not answer.status and not answer.later_wave]
-    for start in range(0, len(done), BATCH_SIZE):  # A record of the audit table has room for that many ids.
-        audit.done(caller, method, pb.SteerInvocationsRequest(ids=done[start : start + BATCH_SIZE]))
+    done = defaultdict[str, list[str]](list)
     for each, answer in found.items():
+        service = services.get(each, "")
         if answer.status:
-            audit.failed(caller, method, message(id=each), STATUSES[answer.status], answer.message)
+            audit.failed(Audited(caller, method, message(id=each), service), STATUSES[answer.status], answer.message)
+        elif not answer.later_wave:
+            done[service].append(each)
+    for service, own in done.items():
+        for start in range(0, len(own), BATCH_SIZE):  # A record of the audit table has room for that many ids.
+            audit.done(
+                Audited(caller, method, pb.SteerInvocationsRequest(ids=own[start : start + BATCH_SIZE]), service)
+            )
     rest = [each for each in unique if each not in found]
     found.update(zip(rest, await run_in_batches(rest, one), strict=True))
     return pb.SteerInvocationsResponse(invocations=[found[each] for each in ids])

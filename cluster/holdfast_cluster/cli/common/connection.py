@@ -58,12 +58,14 @@ class Connection:
         self.ingress: IngressStub = IngressStub(channel)
         self.log: LogStub = LogStub(channel)
 
-    def rpc(self, method: Any, request: Any, metadata: Metadata = ()) -> Any:
+    def rpc(self, method: Any, request: Any, metadata: Metadata = (), seconds_max: float | None = None) -> Any:
         """Call a unary RPC and return its response. Raise `CommandFailed` if it fails."""
         import grpc
 
         try:
-            return retry_overloaded(lambda left: method(request, timeout=left, metadata=metadata), RPC_SECONDS_MAX)
+            return retry_overloaded(
+                lambda left: method(request, timeout=left, metadata=metadata), seconds_max or RPC_SECONDS_MAX
+            )
         except grpc.RpcError as error:
             raise failure_of(error, self.address) from error
 
@@ -88,7 +90,10 @@ def connect(address: str) -> Iterator[Connection]:
     """Open a channel, which connects on its first RPC. Raise `CommandFailed` if the address is malformed."""
     import grpc
 
+    from holdfast_cluster.security.caller import CLI_AGENT
+
     options = [
+        ("grpc.primary_user_agent", CLI_AGENT),
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.enable_http_proxy", 0),

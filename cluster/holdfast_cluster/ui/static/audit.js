@@ -54,7 +54,7 @@ export default function audit({ load, go }) {
 	const row = one => [
 		String(one.number),
 		h("time", { datetime: new Date(one.at_ms).toISOString() }, moment(one.at_ms)),
-		[only("caller", one.caller), h("p.quiet", one.node)],
+		[one.caller ? only("caller", one.caller) : "the cluster", h("p.quiet", one.node)],
 		only("operation", one.operation),
 		state(LOOKS[one.outcome], one.outcome),
 		[h("code", { title: one.target }, one.target.length > TARGET_CHARACTERS_MAX ? `${one.target.slice(0, TARGET_CHARACTERS_MAX)}…` : one.target), one.detail && h("p", detail(one))]

@@ -45,6 +45,14 @@ def remove_expired(context: ApplyContext, due_ms: int, timer: bytes) -> None:
         context.storage.delete(t.STATE, key.group, key.name)
 
 
+def drop_timers(context: ApplyContext, group: bytes) -> None:
+    """Delete the timers of an object's values, with the rows that name the object."""
+    for name, row in context.storage.scan(t.STATE, group):
+        if isinstance(row, Expiring):
+            context.drop_timer(row.until_ms, _timer_of(group, name))
+            context.storage.delete(t.EXPIRING, b"", _timer_of(group, name))
+
+
 def _timer_of(group: bytes, name: bytes) -> bytes:
     digest = hashlib.blake2b(len(group).to_bytes(4, "big") + group + name, digest_size=INVOCATION_ID_BYTES)
     return t.timer(TimerKind.EXPIRE_STATE, digest.digest())

@@ -1,0 +1,238 @@
+"""An erasure is judged by searching all files for the erased value, at the moment when it claims to be done."""
+
+import asyncio
+import re
+import shutil
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import zstandard
+
+from examples.demo.processes import PORTS_PER_NODE, free_ports
+from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
+from holdfast_cluster.admin.erasure import deletion, rpcs, steps, tracker
+from holdfast_cluster.node.node import Node
+from holdfast_partition_processor.model import tables as t
+from tests.cluster.admin.live_node import LiveNode, live_node, settings_for
+from tests.cluster.backup.site import Site, flush
+from tests.waiting import until
+
+SECRET, KEPT, KEY = "marker-7f3a-of-ada", "marker-91c2-of-bob", "ada-lovelace"
+ERASE = {"service": "customer", "key": KEY}
+customer, tally, post = VirtualObject("customer"), VirtualObject("tally"), Service("post")
+
+
+@post.handler(batch=2, max_wait="1h")
+async def bundle(ctx: Context, texts: list[str]) -> None: ...
+
+
+@tally.handler
+async def count(ctx: ObjectContext, text: str) -> None:
+    ctx.set("letters", len(text))
+
+
+@post.handler
+async def letter(ctx: Context, text: str) -> None:
+    await ctx.call(count["all"], text)
+
+
+@customer.handler
+async def save(ctx: ObjectContext, text: str) -> str:
+    ctx.set("small", text, ttl="1d")
+    ctx.set("large", await ctx.run(lambda: text * 1_000))
+    ctx.state_list("notes", str).append(text)
+    await ctx.call(letter, text)
+    return text
+
+
+@customer.handler
+async def remind(ctx: ObjectContext, text: str) -> None:
+    ctx.send(bundle, text)
+
+
+@post.handler
+async def form(ctx: Context, text: str) -> None:
+    await ctx.call(save[KEY], text)
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(tracker, "POLL_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(tracker, "BACKUP_POLL_SECONDS", 0.1)
+    monkeypatch.setattr(steps, "ROWS_PER_ITERATION", 2)
+    monkeypatch.setattr(steps, "SEARCH_SECONDS", 0)
+
+
+def contains(content, text, depth=2):
+    """Also search the compressed parts: a backup's object holds a file of tables, which holds chunks of journals."""
+    if text.encode() in content:
+        return True
+    for frame in re.finditer(re.escape(zstandard.FRAME_HEADER), content) if depth else ():
+        with suppress(zstandard.ZstdError):
+            plain = zstandard.ZstdDecompressor().decompressobj().decompress(content[frame.start() :])
+            if contains(plain, text, depth - 1):
+                return True
+    return False
+
+
+def places(directory, text=SECRET):
+    """Return the kinds of files that contain a text."""
+    found = set()
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # Closing lock.mdb would release this process's locks.
+            if path.is_file() and path.name != "lock.mdb" and contains(path.read_bytes(), text):
+                found.add("tables" if path.name == "data.mdb" else path.parent.name)
+    return found
+
+
+async def call(live, path, text=SECRET, headers=None):
+    return await live.ok("POST", path, text, port=live.node.http.port, headers=headers)
+
+
+@asynccontextmanager
+async def customers(live, namespace="default"):
+    headers = {"holdfast-namespace": namespace}
+    async with Endpoint([customer, tally, post]).running("127.0.0.1:0") as port:
+        done = await live.cli("deployments", "register", f"127.0.0.1:{port}", "--namespace", namespace)
+        assert done.code == 0, done
+        await call(live, f"/customer/{KEY}/save", SECRET, headers)
+        await call(live, "/customer/bob/save", KEPT, headers)
+        for partition in range(2):
+            await live.ok("POST", f"/cluster/partitions/{partition}/snapshot")
+        yield
+
+
+async def reaches(live, phase, waits_for=""):
+    def holds(page):
+        return any(
+            each["phase"] == phase and waits_for in str(each["waits_for"]) for each in page.get("erasures", [])[:1]
+        )
+
+    await live.poll("/erasures", holds)
+
+
+async def keys(live):
+    return {row["service_key"] for row in await live.sql("SELECT service_key FROM state")}
+
+
+async def test_no_file_has_the_values_or_the_key_afterwards_and_all_else_remains(tmp_path):
+    async with live_node(tmp_path, has_app=False) as live, customers(live):
+        assert (await live.cli("log", "append", "in the same segment")).code == 0
+        assert places(tmp_path) == places(tmp_path, KEY) == {"journal", "tables"}
+        assert (await live.cli("erase", "customer", KEY, input="n\n")).code == 1
+        preview = (await live.cli("erase", "customer", KEY, "--dry-run", "--json")).json
+        assert (preview["invocations"], preview["calls"], await keys(live)) == (1, 2, {KEY, "bob", "all"})
+        assert preview["not_erased"] == ["the key tally/all, which was called"]
+
+        erased = (await live.cli("erase", "customer", KEY, "--yes", "--wait", "1m", "--json")).json
+        assert (erased["phase"], places(tmp_path), places(tmp_path, KEY)) == ("erased", set(), set())
+        assert erased["id"] in (await live.cli("erasures")).out
+        await live.poll(f"/audit?service=customer&search={erased['id']}", lambda page: len(page["records"]) == 2)
+    async with live_node(tmp_path, has_app=False) as live:
+        assert (await keys(live), live.statuses()) == ({"bob", "all"}, {"COMPLETED": 3})
+        assert "in the same segment" in (await live.cli("log", "read")).out
+
+
+async def test_unfinished_work_prevents_it_and_other_copies_are_erased_or_named(tmp_path, monkeypatch):
+    async with live_node(tmp_path, has_app=False) as live, customers(live):
+        assert (await live.request("POST", "/erasures", ERASE | {"service": "costumer"}))[0] == 404
+        await call(live, "/post/bundle/send", KEPT)  # The first batch counts as this call's.
+        await until(lambda: any(any(each.storage.scan(t.GATHERINGS, b"")) for each in live.node.processors.values()))
+        for _ in range(2):
+            await call(live, f"/customer/{KEY}/remind")
+        status, refusal = await live.request("POST", "/erasures", ERASE)
+        assert (status, "inv_" in refusal["message"], KEY in await keys(live)) == (409, True, True)
+        await call(live, "/post/bundle", KEPT)
+        caller = (await call(live, "/post/form/send"))["invocationId"]
+        await live.until_completed(18)
+
+        await live.cli("schedules", "create", "yearly", f"customer/{KEY}/save", '"x"', "--every", "365d")
+        assert "yearly" in (await live.request("POST", "/erasures", ERASE))[1]["message"]
+        await live.ok("DELETE", "/schedules/yearly")
+        assert caller in str((await live.ok("POST", "/erasures", ERASE | {"dry_run": True}))["not_erased"])
+        await live.ok("PATCH", f"/invocations/{caller}/purge")
+
+        async def delete_after_a_call(router, extent):
+            await call(live, f"/customer/{KEY}/save")
+            await deletion.delete(router, extent)
+
+        with monkeypatch.context() as race:
+            race.setattr(rpcs, "delete", delete_after_a_call)
+            assert "partly" in (await live.request("POST", "/erasures", ERASE))[1]["message"]
+
+        shutil.copytree(tmp_path / "data/journal", tmp_path / "data/journal.damaged-1")
+        assert (await live.cli("erase", "customer", KEY, "--yes", "--wait", "1s")).code == 1
+        await reaches(live, "on_nodes", "['node-1: journal.damaged-1")
+        shutil.rmtree(tmp_path / "data/journal.damaged-1")
+        await reaches(live, "erased")
+        assert places(tmp_path) == set()
+
+
+async def test_it_finds_the_calls_of_a_purged_invocation_and_stays_within_its_namespace(tmp_path):
+    staging = {"holdfast-namespace": "staging"}
+    async with live_node(tmp_path, has_app=False) as live, customers(live), customers(live, "staging"):
+        [saved] = (await live.cli("invocations", "list", "--key", KEY, "--namespace", "staging", "--json")).json[
+            "invocations"
+        ]
+        await live.ok("PATCH", f"/invocations/{saved['id']}/purge", headers=staging)
+        assert (await live.ok("POST", "/erasures", ERASE, headers=staging))["calls"] == 2
+        assert (KEY in await keys(live), live.statuses()) == (True, {"COMPLETED": 9})
+        [erasure] = (await live.ok("GET", "/erasures", headers=staging))["erasures"]
+        assert (erasure["service"], await live.ok("GET", "/erasures")) == ("customer", {"erasures": []})
+
+
+@pytest.mark.slow
+async def test_it_waits_for_the_backup_of_an_idle_cluster_and_no_restore_has_the_values(tmp_path):
+    site = Site(tmp_path)
+    backup = {"backup.url": site.url, "backup.interval": "50ms", "backup.snapshot_interval": "1s"}
+    small = ("--set", "log.segment_size=1MiB")
+    async with live_node(tmp_path, backup, has_app=False) as live, customers(live):
+        await until(lambda: places(tmp_path / "backups") >= {"log", "parts"})
+        await live.ok("POST", "/erasures", ERASE)
+        await reaches(live, "in_backup", "older objects")
+        await flush(live.node)
+    assert places(tmp_path / "data") == set()
+
+    assert (await site.restore(*small)).exit_code == 0
+    async with live_node(tmp_path, backup | {"node.data_dir": str(tmp_path / "new")}, has_app=False) as live:
+        await reaches(live, "interrupted")
+        await live.ok("POST", "/erasures", ERASE)
+        await reaches(live, "in_backup", "before a restore")
+    for directory in (tmp_path / "new", live.node.backup.url.removeprefix("file://")):
+        shutil.rmtree(directory)
+
+    async with live_node(tmp_path, has_app=False) as live:
+        await reaches(live, "in_backup", "backup.url")
+    async with live_node(tmp_path, backup | {"backup.retention": "1s"}, has_app=False) as live:
+        await reaches(live, "erased")
+        assert places(tmp_path / "backups") == set()
+        await flush(live.node)
+    assert (await site.restore(*small)).exit_code == 0
+    assert (places(tmp_path), places(tmp_path / "new", KEPT)) == (set(), {"tables"})
+
+
+@pytest.mark.slow
+async def test_it_waits_for_a_replica_that_is_down(tmp_path, monkeypatch):
+    monkeypatch.setattr("holdfast_log.node.snapshots.IDLE_TICKS_MAX", 40)
+    first = free_ports(3 * PORTS_PER_NODE)
+    ports = {f"node-{number + 1}": first + number * PORTS_PER_NODE for number in range(3)}
+    common = {"cluster.nodes": ",".join(f"{name}=127.0.0.1:{port + 3}" for name, port in ports.items())}
+    own = [
+        {"node.name": each, "node.data_dir": str(tmp_path / each), "listen.port_base": ports[each]} for each in ports
+    ]
+    settings = [settings_for(tmp_path, common | each) for each in own]
+    nodes = await asyncio.gather(*map(Node.start, settings))
+    try:
+        live = LiveNode(nodes[0], None)
+        async with customers(live):
+            await until(lambda: all(places(tmp_path / name) == {"journal", "tables"} for name in ports))
+        await nodes.pop().stop()
+        await live.ok("POST", "/erasures", ERASE)
+        await reaches(live, "on_nodes", "['node-3: it does not answer")
+        assert [bool(places(tmp_path / name)) for name in ports] == [False, False, True]
+        nodes.append(await Node.start(settings[2]))
+        await reaches(live, "erased")
+        assert (places(tmp_path), await keys(live)) == (set(), {"bob", "all"})
+        assert all("tables" in places(tmp_path / name, KEPT) for name in ports)
+    finally:
+        await asyncio.gather(*(node.stop() for node in nodes))

@@ -224,6 +224,7 @@ def _fields(method: Any, data: Data) -> dict[str, Any]:
         "GetDeploymentRequest": {"id": data.deployment},
         "RemoveDeploymentRequest": {"id": _removable(data)},
         "GetInvocationRequest": {"id": ended, "logs": True},
+        "ListCallsRequest": {"id": ended},
         "InvocationRequest": {"id": data.invocations["hold"]},
         "ResumeInvocationRequest": {"id": data.invocations["crash"]},
         "SteerInvocationsRequest": {"method": "KillInvocation", "ids": [data.invocations["retry"]]},

@@ -44,6 +44,11 @@ def test_log_prints_one_json_object_per_row() -> None:
         assert 0 < row["p50_ms"] <= row["p99_ms"]
 
 
+def test_invocation_page_times_each_page() -> None:
+    rows, _ = run_benchmark("invocation_page --children 20 --entries 20 --repeats 1")
+    assert [row["what"] for row in rows] == ["journal", "done: page", "done: cause", "waiting: page", "waiting: cause"]
+
+
 def test_conversation_prints_its_costs_and_sizes() -> None:
     rows, _ = run_benchmark("conversation --turns 12")
     values = {row["what"]: row["value"] for row in rows}

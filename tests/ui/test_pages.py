@@ -382,6 +382,8 @@ def test_a_journal_of_ten_thousand_entries_opens_with_its_first_part(shop: RealN
     assert page.locator(".lane").count() <= 400
     page.get_by_role("button", name="Load more").click()
     eventually(lambda: page.locator(".lane").count() > 400, "more of them")
+    page.locator(".journal summary").click()
+    page.locator(".journal tbody tr").first.wait_for()
 
 
 @pytest.mark.slow

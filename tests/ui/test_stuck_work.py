@@ -75,6 +75,8 @@ def test_a_stuck_limit(node: RealNode, page: Any) -> None:
     for holder in holders:
         wait_for_status(node, holder, "running")
     waiter = send(node, "mail/post", 0)
+    open_page(page, node, "limits")
+    page.locator(f"td a[href$='{holders[0]}']").wait_for()
     problem = on_home(page, node, "The limit smtp")
     for holder in holders:
         problem.locator(f"a[href$='{holder}']").wait_for()

@@ -9,6 +9,7 @@ import pytest
 from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.admin.waits import blockages, inquiry
+from holdfast_cluster.metrics.problem_messages import describe_trouble
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.caller import ANYONE, Caller
@@ -21,7 +22,7 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id as name_of
 
-from .conftest import PARTITIONS, MemoryNode
+from .conftest import PARTITIONS, MemoryNode, service
 from .test_explanation import call, suspend
 
 SHOP = Caller("shop", services=("shop",))
@@ -62,7 +63,7 @@ class Work:
         invocation_id = bytes([number * 101 % 256]) + number.to_bytes(23, "big")
         flow = Flow(tuple(Use(name, Limit(at_once)) for name, at_once in limits.items()), key=str(number))
         target = c.Target(service, "run", None, c.HandlerType.SERVICE)
-        self.node.of(invocation_id).submit(c.Invoke(invocation_id, target, b"", flow=flow))
+        self.node.of(invocation_id).submit(c.Invoke(invocation_id, target, b"", flow=flow, journal_retention_ms=MINUTE))
         self.deliver()
         return invocation_id
 
@@ -148,14 +149,26 @@ async def test_what_another_service_does_changes_nothing_that_a_token_sees(work:
 
 
 async def test_a_stuck_limit_names_the_holders_that_the_token_covers(work: Work) -> None:
-    own, other, waiter = (work.limited(n, service, smtp=2) for n, service in enumerate(["shop", "vault", "shop"]))
+    own, other, waiter = (work.limited(n, owner, smtp=2) for n, owner in enumerate(["shop", "vault", "shop"]))
     assert holders(await work.why(waiter)) == [name_of(own), name_of(other)]
     assert await work.troubles(0) == []
     [stuck] = await work.troubles(MINUTE)
     assert (stuck.kind, stuck.limit, stuck.invocation_id) == (pb.Trouble.LIMIT_STUCK, "smtp", name_of(waiter))
     assert [each.id for each in stuck.involved] == [name_of(own), name_of(other)]
+    assert name_of(own) in describe_trouble(stuck)
+    work.node.attention.in_use = lambda: iter(())  # This node has no endpoints to ask about.
+    work.node.deploy("dp_1", service("shop"))
+    assert "vault" not in str(await work.admin.execute(work.admin.ListServices, pb.ListServicesRequest(), SHOP))
     for seen in (str(await work.why(waiter, SHOP)), str(await work.troubles(0, SHOP))):
         assert (name_of(own) in seen, name_of(other) in seen, "vault" in seen) == (True, False, False)
+
+
+async def test_a_killed_holder_is_named_while_its_thread_keeps_the_permit(work: Work) -> None:
+    killed, waiter = (work.limited(number, "shop", smtp=1) for number in range(2))
+    work.node.of(killed).submit(c.Kill(killed))
+    work.deliver()
+    _, holder = (await work.why(waiter)).invocations
+    assert (holder.invocation.id, holder.causes[0].kind) == (name_of(killed), pb.Cause.PERMIT_KEPT_FOR_STEP)
 
 
 async def test_a_limit_whose_queue_moves_is_not_stuck(work: Work) -> None:

@@ -32,6 +32,8 @@ V = TypeVar("V")
 
 CHECK_MS = 5_000
 """The time between checks, and how long an object's holder must have been unchanged to be examined."""
+REST_FACTOR, REST_SECONDS_MAX = 10, 10.0
+"""A check that took long, as on a busy node, delays the next one."""
 PAGE_ROWS = 500
 SUSPECTS_MAX = 10
 """Limit on the new holders and on the new limits that one check examines in a partition."""
@@ -77,10 +79,12 @@ class BlockageWatch:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(self._check_ms / 1_000)
+            started = time.monotonic()
             try:
                 await self.check(time.time_ns() // 1_000_000)
             except Exception:
                 logger.exception("checking for stuck limits and deadlocks failed")
+            await asyncio.sleep(min(REST_FACTOR * (time.monotonic() - started), REST_SECONDS_MAX))
 
     async def check(self, now_ms: int) -> None:
         holders = [decode_invocation_id(each.invocation_id) for each in self._found if each.kind == pb.Trouble.DEADLOCK]
@@ -102,7 +106,8 @@ class BlockageWatch:
         self, processor: PartitionProcessor, table: t.Table[V], is_suspect: Callable[[V], bool]
     ) -> list[V]:
         """Continue a scan that starts over at the end of the table."""
-        cursor, found = (processor.partition, table.name), []
+        cursor = processor.partition, table.name
+        found: list[V] = []
         rows = list(processor.storage.scan(table, b"", self._cursors.pop(cursor, b""), PAGE_ROWS + 1))
         for index, (sub, row) in enumerate(rows):
             if index == PAGE_ROWS or len(found) == SUSPECTS_MAX:

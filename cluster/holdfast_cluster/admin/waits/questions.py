@@ -39,6 +39,8 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 T = TypeVar("T")
 
 PAGE_ROWS = 25
+EXPLAINED_PER_TURN = 5
+"""Each takes about 0.1 ms, and all partitions of a process answer in the same turn of its event loop."""
 ANSWER_BYTES = 2 * 1024 * 1024
 ANSWER_SECONDS = 1.0
 """An answer about many invocations ends when it has reached either, and the rest is asked for again."""
@@ -109,7 +111,7 @@ class CausesOf(msgspec.Struct, frozen=True, tag="causes"):
             size += len(found[-1] or b"")
             if size >= ANSWER_BYTES or time.monotonic() >= deadline:
                 break
-            if len(found) % PAGE_ROWS == 0:
+            if len(found) % EXPLAINED_PER_TURN == 0:
                 await asyncio.sleep(0)
         return found
 

@@ -28,6 +28,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	const calls = callTree(id, draw);
 	let why = null, // The explanation, or { error }.
 		following = null; // The latest run of `followWaits`.
+	let showsJournal = false; // Its table is rendered only while it is open.
 	let scale = "auto",
 		name = id;
 
@@ -251,21 +252,22 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function entries({ journal: all, size }, createdAt) {
 		return h(
 			"details.journal",
-			{ key: "journal" },
+			{ key: "journal", ontoggle: event => ((showsJournal = event.target.open), draw()) },
 			h("summary", h("h2", "Journal"), quiet(count(size, "entry", "entries"), all.length < size && `, ${number(all.length)} shown`)),
 			h("p.quiet", "Replay the handler against this journal locally, without side effects: ", copy(`holdfast invocations replay ${id} app.py`)),
-			grid(
-				["##", "#After", "Entry", "Name", "Line", "Detail"],
-				all.map(entry => [
-					null,
-					String(entry.index),
-					`+${duration(Date.parse(entry.appended_at) - createdAt)}`,
-					entry.entry_type.startsWith("Notification") ? [quiet("↳ "), entry.entry_type.slice(14)] : entry.entry_type.slice(9),
-					entry.name,
-					h("code", entry.issued_at.split(",")[0]),
-					h("code.detail", { title: entry.detail }, entry.detail)
-				])
-			)
+			showsJournal &&
+				grid(
+					["##", "#After", "Entry", "Name", "Line", "Detail"],
+					all.map(entry => [
+						null,
+						String(entry.index),
+						`+${duration(Date.parse(entry.appended_at) - createdAt)}`,
+						entry.entry_type.startsWith("Notification") ? [quiet("↳ "), entry.entry_type.slice(14)] : entry.entry_type.slice(9),
+						entry.name,
+						h("code", entry.issued_at.split(",")[0]),
+						h("code.detail", { title: entry.detail }, entry.detail)
+					])
+				)
 		);
 	}
 }

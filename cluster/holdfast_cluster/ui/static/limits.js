@@ -47,6 +47,7 @@ export default function limits({ load }) {
 	return {
 		title: "Limits",
 		every: 2500,
+		polls: true, // A limit gets stuck without any change.
 		async load() {
 			const [usage, services, { troubles }] = await Promise.all([api.limits(), api.services(), api.troubles()]);
 			return { ...usage, troubles, declared: declaredLimits(services), owners: services.map(service => service.name) };

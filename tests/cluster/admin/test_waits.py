@@ -21,6 +21,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id as name_of
+from holdfast_proto.namespaces import qualify
 
 from .conftest import PARTITIONS, MemoryNode, service
 from .test_explanation import call, suspend
@@ -161,6 +162,21 @@ async def test_a_stuck_limit_names_the_holders_that_the_token_covers(work: Work)
     assert "vault" not in str(await work.admin.execute(work.admin.ListServices, pb.ListServicesRequest(), SHOP))
     for seen in (str(await work.why(waiter, SHOP)), str(await work.troubles(0, SHOP))):
         assert (name_of(own) in seen, name_of(other) in seen, "vault" in seen) == (True, False, False)
+
+
+async def test_a_stuck_limit_is_shown_only_in_its_namespace_and_by_its_local_name(
+    work: Work, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MemoryNode, "may_have_namespaces", True)
+    staging = Caller(namespace="staging")
+    holder, waiter = (work.limited(n, qualify("staging", "shop"), **{qualify("staging", "smtp"): 1}) for n in range(2))
+    assert await work.troubles(0) == await work.troubles(MINUTE) == []
+    [stuck] = await work.troubles(0, staging)
+    explanation = await work.why(waiter, staging)
+    assert (stuck.limit, holders(explanation)) == ("smtp", [name_of(holder)])
+    assert "staging" not in f"{stuck} {explanation}"
+    with pytest.raises(NotFound):
+        await work.why(waiter)
 
 
 async def test_a_killed_holder_is_named_while_its_thread_keeps_the_permit(work: Work) -> None:

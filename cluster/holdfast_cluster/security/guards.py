@@ -195,7 +195,10 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
             return handler
         elif caller.reaches_cluster or path in self._checks_services:
             try:
-                _CALLER.set(caller.choose(",".join(named) if named else None))
+                chosen = caller.choose(",".join(named) if named else None)
+                if chosen.namespace and path not in self._checks_services:
+                    raise BadNamespace(chosen.needs_no_namespace(path.rpartition(".")[2]))
+                _CALLER.set(chosen)
                 return handler
             except BadNamespace as error:
                 status, message = grpc.StatusCode.INVALID_ARGUMENT, str(error)

@@ -51,7 +51,7 @@ TABLES: Mapping[str, Names] = {
     "schedules": Names("name", ("target", "service"), ("last_failure",)),
     "queues": Names("service", texts=("version", "reason")),
     "jobs": Names(OWNER, texts=("problem",)),
-    "audit_log": Names(OWNER),
+    "audit_log": Names("service"),  # It is read during upgrades too, and earlier leaders don't know OWNER.
 }
 CLUSTER_TABLES = frozenset({"nodes", "partitions"})
 assert TABLES.keys() | CLUSTER_TABLES == COLUMNS.keys(), "declare how each table's rows belong to namespaces"
@@ -80,8 +80,8 @@ class NamespaceView:
         at = read.index(owner)
         for page in self._fetch(table, read, self.for_partitions(table, filters)):
             own = set(filter(self._is_own, {row[at] for row in page}))
-            if table == "audit_log" and not self._caller.reaches_cluster:
-                own.discard("")  # These records may concern the whole cluster.
+            if table == "audit_log" and self._caller.reaches_cluster and not self._caller.namespace:
+                own.add(None)  # Records without a service may concern the whole cluster.
             rows = [masked(row, renamed) for row in page if row[at] in own]
             yield [row[: len(columns)] for row in rows if all(test(row[place]) for place, test in tests)]
 
@@ -111,7 +111,7 @@ class NamespaceView:
 
     def _masks(self, table: str) -> dict[str, Mask]:
         declared, namespace = TABLES[table], self._caller.namespace
-        masks: dict[str, Mask] = dict.fromkeys((declared.owner, *declared.names), local_name)
+        masks: dict[str, Mask] = dict.fromkeys((declared.owner, *declared.names), lambda name: local_name(name) or None)
         if namespace:
             masks |= dict.fromkeys(declared.texts, partial(local_text, namespace))
         if table in INVOCATIONS:  # The caller of an exported service is in another namespace.

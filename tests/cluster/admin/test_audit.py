@@ -238,12 +238,12 @@ async def test_a_namespace_sees_only_its_records_and_cannot_hide_a_change_of_the
     monkeypatch.setitem(ENTRIES, "eve", 'role = "read-only"\nnamespaces = ["default"]')
     staging = {"holdfast-namespace": "staging"}
     async with live_node(tmp_path, has_app=False) as live:
-        await live.ok("POST", "/cluster/resume", headers=staging)
+        await live.ok("POST", "/cluster/partitions/0/snapshot", headers=staging)
         await live.request("DELETE", "/schedules/nightly", headers=staging)
         await live.request("POST", "/erasures", {"service": "cart", "key": "k"}, headers=staging)
         in_staging = [("DeleteSchedule", ""), ("EraseKey", "cart")]
         for who, headers, expected in (
-            ("ada", {}, [("ResumeCluster", "")]),
+            ("ada", {}, [("SnapshotPartition", "")]),
             ("ada", staging, in_staging),
             ("eve", {}, []),
         ):
@@ -278,7 +278,7 @@ def test_a_new_admin_operation_is_audited_unless_it_only_reads():
         assert (operation(permission)(SetLimit).audit is Audit.NONE) == (permission is Permission.READ)
     exempt = {name for name, each in OPERATIONS.items() if each.audit is Audit.NONE}
     reading = {name for name, each in OPERATIONS.items() if each.permission is Permission.READ}
-    assert exempt - reading == {"GetKafkaPlan", "SyncKafkaBookmarks", "ReportSources"}
+    assert exempt - reading == {"GetKafkaPlan", "SyncKafkaBookmarks", "ReportSources", "PreviewNamespaceDeletion"}
 
 
 def test_a_route_that_needs_more_than_reading_runs_an_audited_operation():

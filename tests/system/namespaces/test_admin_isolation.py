@@ -30,6 +30,7 @@ from holdfast_proto.namespaces import SEPARATOR
 from tests.cluster.real_node import RealNode
 from tests.cluster.security.endpoints import Endpoint, Outcome, all_endpoints
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, Data, Tenants, entry, http
+from tests.system.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 OF_THE_CLUSTER = re.compile(
@@ -127,7 +128,7 @@ def snapshot(site: Tenants) -> list[object]:
 
 
 def check_tables(own: Tenants, other: Tenants) -> None:
-    for table in COLUMNS.keys() - {"audit_log"}:
+    for table in COLUMNS:
         statement = f"SELECT * FROM {table}"
         if table in CLUSTER_TABLES:
             assert own.rest("admin", "POST", "/query", {"query": statement}).status == 403
@@ -147,16 +148,20 @@ def check_tables(own: Tenants, other: Tenants) -> None:
 
 def check_choice(own: Tenants, other: Tenants, own_name: str, other_name: str) -> None:
     def status(token: str, **headers: str) -> int:
-        return http(own.node.admin, "GET", f"/services/{FOREIGN}", None, own.tokens[token], **headers).status
+        path = f"/deployments/{own.own.deployment}"
+        return http(own.node.admin, "GET", path, None, own.tokens[token], **headers).status
 
-    assert [status(each, holdfast_namespace=other_name) for each in ("admin", "both", "root")] == [403, 200, 200]
-    assert [status(each, holdfast_namespace=own_name) for each in ("admin", "both", "root")] == [404, 404, 404]
+    assert [status(each, holdfast_namespace=other_name) for each in ("admin", "both", "root")] == [403, 404, 404]
+    assert [status(each, holdfast_namespace=own_name) for each in ("admin", "both", "root")] == [200, 200, 200]
     assert (status("both"), status("earlier", holdfast_namespace="staging")) == (400, 403)
     root = replace(own.node, environment={"HOLDFAST_TOKEN": own.tokens["root"], "HOLDFAST_NAMESPACE": other_name})
     assert FOREIGN in root.done("status")
     shown = root.done("status", "--namespace", own_name)
     assert f"--namespace {own_name}" in shown
     assert not leaks(shown, marks_of(other))
+    for command in (("cluster", "pause"), ("log", "append", "x")):
+        assert "whole cluster" in root.cli(*command, "--namespace", "staging").err
+    assert replace(root, environment=root.environment | {"HOLDFAST_NAMESPACE": ""}).cli("status").code == 2
 
 
 def check_versions(own: Tenants) -> None:
@@ -211,6 +216,15 @@ def check_endpoints(endpoints: list[Endpoint], own: Tenants, other: Tenants) -> 
     assert not problems, "\n".join(problems[:40])
 
 
+def check_remains(own: Tenants, other: Tenants) -> None:
+    """Data that outlives all deployments and rules of its namespace stays hidden."""
+    for data in (other.own, other.other):
+        other.node.done("deployments", "remove", data.deployment, "--force", "--yes")
+    for rule in other.rows("admin", "SELECT pattern FROM limit_rules"):
+        other.node.done("limits", "reset", rule["pattern"])
+    assert own.rest("admin", "GET", f"/invocations/{other.own.invocations['store']}/journal").status == 404
+
+
 @pytest.mark.slow(20)
 @pytest.mark.parametrize(("own_name", "other_name"), [("staging", "default"), ("default", "staging")])
 def test_no_admin_request_sees_or_changes_another_namespace(own_name, other_name):
@@ -226,6 +240,23 @@ def test_no_admin_request_sees_or_changes_another_namespace(own_name, other_name
         check_tables(own, other)
         check_choice(own, other, own_name, other_name)
         check_versions(own)
-        check_endpoints([each for each in endpoints if "audit" not in each.name.lower()], own, other)
+        check_endpoints(endpoints, own, other)
         check_jobs(own, other)
         assert snapshot(other) == before
+        check_remains(own, other)
+
+
+@pytest.mark.slow
+def test_a_namespace_is_refused_until_all_nodes_are_upgraded():
+    with TemporaryDirectory(prefix="holdfast-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
+        directory = Path(name)
+        old = Machine(prefix=("env", f"PYTHONPATH={environment_of(PREVIOUS, directory)['PYTHONPATH']}"))
+        cluster = Cluster(directory, (old, old, Machine()), settings=("node.partitions=1", "log.public_logs=0"))
+        stack.callback(cluster.close)
+        cluster.start()
+        for process, port in zip(cluster.nodes, cluster.ports, strict=True):
+            node = RealNode(directory, process, port, port + 1, port + 2)
+            assert "release" in node.cli("limits", "set", "shop", "--at-once", "0", "--namespace", "staging").err
+        assert node.json("sql", "SELECT * FROM limit_rules")["rows"] == []
+        node.done("limits", "set", "shop", "--at-once", "0")
+        eventually(lambda: "SetLimit" in node.cli("sql", "SELECT * FROM audit_log").out, "the audit log is readable")

@@ -13,7 +13,7 @@ from holdfast_cluster.sql.columns import OWNER, Value
 from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.job import Job
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import local_name, qualify
+from holdfast_proto.namespaces import qualify
 
 
 def _filter(_: bytes, job: Job) -> str:
@@ -41,14 +41,13 @@ JOB_COLUMNS: dict[str, Callable[[bytes, Job], Value]] = {
 }
 
 AUDIT_COLUMNS: dict[str, Callable[[bytes, AuditRecord], Value]] = {
-    OWNER: lambda _, record: record.service,
     "number": lambda key, _: int.from_bytes(key, "big"),
     "at": lambda _, record: record.at_ms,
     "caller": lambda _, record: record.caller,
     "node": lambda _, record: record.node,
     "operation": lambda _, record: record.operation,
     "target": lambda _, record: record.target,
-    "service": lambda _, record: local_name(record.service) or None,
+    "service": lambda _, record: record.service or None,
     "outcome": lambda _, record: record.outcome.name.lower(),
     "detail": lambda _, record: record.detail or None,
 }

@@ -157,3 +157,11 @@ def test_equal_causes_are_counted(node: MemoryNode) -> None:
     node.of(caller).submit(Effects(caller, 1, (*calls, suspend(waiting_completions=results)), "dp_1"))
     first = explained(node, caller).invocations[0]
     assert sum(cause.similar for cause in first.causes) == first.more_causes == 298, "local and undelivered calls"
+
+
+def test_a_wait_for_a_result_leads_to_its_invocation(node: MemoryNode) -> None:
+    waiting, other = node.invoke(1), encode_invocation_id(node.invoke(2))
+    attach = pb.AttachInvocationCommandMessage(invocation_id=other, result_completion_id=1).SerializeToString()
+    node.effects(waiting, StoredFrame(M.ATTACH_INVOCATION, attach), suspend(waiting_completions=[1]))
+    first, second = explained(node, waiting).invocations
+    assert (first.causes[0].kind, second.invocation.id) == (admin_pb2.Cause.RESULT, other)

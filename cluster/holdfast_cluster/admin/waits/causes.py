@@ -28,6 +28,7 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 PERMITS_MAX = 10
@@ -294,7 +295,9 @@ def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cau
             return cause
         case MessageType.ATTACH_INVOCATION:
             attach = protocol_pb2.AttachInvocationCommandMessage.FromString(command.body)
-            cause = _leading_to(Cause.RESULT, since, attached_id("AttachInvocation", attach))
+            cause = _leading_to(
+                Cause.RESULT, since, attached_id("AttachInvocation", attach, namespace_of(row.target.service))
+            )
             cause.awaited = shown.detail
             return cause
         case MessageType.ACQUIRE_PERMIT:

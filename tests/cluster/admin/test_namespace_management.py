@@ -321,3 +321,5 @@ async def test_the_commands_and_who_may_use_them(tmp_path):
         assert (limited["name"], limited["services"]) == ("default", 0)
         assert (await cli("delete staging --yes --namespace staging")).code == 0
         assert "staging" not in (await cli("list")).out
+        for records in (await live.ok("GET", "/audit", who="eve"), await live.sql("SELECT * FROM audit_log", "eve")):
+            assert "ExportService" not in str(records), "the records of a deleted namespace stay its own"

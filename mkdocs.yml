@@ -91,6 +91,7 @@ nav:
           - overload.md
           - web-ui.md
           - security.md
+          - sign-on.md
           - namespaces.md
           - audit.md
           - deploying.md

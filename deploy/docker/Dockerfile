@@ -6,7 +6,7 @@ COPY . .
 RUN pip install --no-cache-dir --constraint constraints.txt hatchling \
     && hatchling build --target wheel \
     && python -m venv /opt/holdfast \
-    && /opt/holdfast/bin/pip install --no-cache-dir --constraint constraints.txt dist/*.whl
+    && /opt/holdfast/bin/pip install --no-cache-dir --constraint constraints.txt "$(echo dist/*.whl)[sign-on]"
 
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin holdfast && install -d -o holdfast /data

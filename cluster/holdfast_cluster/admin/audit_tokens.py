@@ -88,7 +88,7 @@ class TokenAudit:
 
 def _described(entries: Mapping[str, Entry]) -> dict[str, str]:
     def describe(name: str, entry: Entry) -> str:
-        fields = {"name": name, **msgspec.to_builtins(entry), "sha256": entry.sha256[:16]}
+        fields = {"name": name, **msgspec.to_builtins(entry), "sha256": entry.sha256[:16] or None}
         return " ".join(f"{field}={value!r}" for field, value in fields.items() if value is not None)
 
     return {name: describe(name, entry) for name, entry in entries.items()}

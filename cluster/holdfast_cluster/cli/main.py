@@ -60,6 +60,8 @@ COMMANDS = {
     "partitions": Entry("cluster.nodes", "List the partitions, their leaders and replicas."),
     "top": Entry("cluster.top", "Watch nodes and partitions, the busiest first."),
     "config": Entry("node.config", "List the settings of a node."),
+    "login": Entry("node.login", "Sign in at the cluster's OpenID Connect provider."),
+    "logout": Entry("node.login", "Delete and revoke the login for an address."),
     "token": Entry("node.token", "Create a token for a client or an operator."),
     "identity": Entry("node.identity", "Create the key that signs requests to HTTP endpoints."),
     "simulate": Entry("dev.simulate", "Run nodes in a simulation with injected faults."),

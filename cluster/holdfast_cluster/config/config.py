@@ -476,9 +476,19 @@ class SecurityConfig(Section, frozen=True):
         Meta(
             extra=PATH,
             description="TOML file with the tokens and their roles; see `holdfast token`. "
-            "Empty: everyone has full access.",
+            "Without it and security.sign_on, everyone has full access.",
         ),
     ] = ""
+    sign_on: Annotated[
+        str,
+        Meta(extra=PATH, description="TOML file that names an OpenID Connect provider, and maps its claims to roles."),
+    ] = ""
+    session_idle_ms: Annotated[
+        int, Meta(ge=SECOND, le=YEAR, description="Time without a click or key after which the web UI signs out.")
+    ] = HOUR
+    session_lifetime_ms: Annotated[
+        int, Meta(ge=SECOND, le=YEAR, description="Time after which even an active user of the web UI signs in again.")
+    ] = 12 * HOUR
     insecure: Annotated[bool, Meta(description="Listen on an address that others can reach without TLS or tokens.")] = (
         False
     )

@@ -174,7 +174,7 @@ def missing_security_settings(config: Config) -> list[str]:
     missing = []
     if not security.certificate:
         missing += ["security.certificate", "security.key"]
-    if not security.tokens:
+    if not (security.tokens or security.sign_on):
         missing.append("security.tokens")
     if not (config.cluster.alone or config.cluster.on_unix_sockets or security.node_certificate):
         missing += ["security.node_certificate", "security.node_key", "security.node_ca"]

@@ -118,7 +118,8 @@ class Request(msgspec.Struct):
     head: Head | None = None
     """The cached head, shared by all requests that start with the same bytes."""
     caller: object = None
-    """The sender, if the listener's guard has checked a token or found a namespace."""
+    """The sender, if the listener's guard has checked a token or found a namespace. Before the guard, the access
+    of a session of the web UI."""
 
 
 JSON_TYPE = b"content-type: application/json\r\n"
@@ -179,7 +180,7 @@ class Responder(ABC):
     __slots__ = ("on_disconnect", "on_drained")
 
     def __init__(self) -> None:
-        self.on_disconnect: Callable[[], None] | None = None
+        self.on_disconnect: Callable[[], object] | None = None
         self.on_drained: Callable[[], None] | None = None
         """Called once, when `is_writable` becomes true again."""
 

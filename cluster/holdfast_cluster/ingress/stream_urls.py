@@ -71,13 +71,14 @@ class StreamUrls:
         path, expires_s = STREAM_PATH + encode_invocation_id(invocation_id), 0
         if self._signer is not None:
             key = await _key(self._signer)
-            entry = self._signer.tokens.entry(caller.name)
-            if entry is None:  # It was revoked during this request.
+            access = self._signer.tokens.resolve(caller.reference)
+            if access is None:  # It was revoked during this request.
                 raise IngressError(*Refusal.UNKNOWN.value)
+            entry = access.entry
             expires_s = ceil((self._ingress.clock_ms() + lifetime_ms) / 1000)
             if entry.expires is not None:
                 expires_s = min(expires_s, int(entry.expires.timestamp()))
-            path += "?" + Signature.create(key, invocation_id, expires_s, caller.name, entry).query()
+            path += "?" + Signature.create(key, invocation_id, expires_s, caller.reference, entry).query()
         if caller.namespace:
             path += f"{'&' if '?' in path else '?'}{NAMESPACE_PARAMETER}={caller.namespace}"
         return StreamUrl(self._base_url().removesuffix("/") + path, path, expires_s * 1000)
@@ -90,14 +91,15 @@ class StreamUrls:
         if signature is None:
             raise invalid
         key = await _key(self._signer)
-        entry = self._signer.tokens.entry(signature.token_name)
-        if entry is None or not signature.is_authentic(key, invocation_id, entry):
+        access = self._signer.tokens.resolve(signature.token_name)
+        if access is None or not signature.is_authentic(key, invocation_id, access.entry):
             raise invalid
+        entry, caller = access.select(_named_in(query, DEFAULT_NAME))
         if signature.expires_s * 1000 <= self._ingress.clock_ms() or entry.has_expired:
             raise IngressError(401, "this URL has expired: ask the app for a new one")
         if Permission.CALL not in ROLES[entry.role]:
             raise invalid
-        return in_namespace_of_url(entry.caller(signature.token_name), query, default=DEFAULT_NAME)
+        return in_namespace_of_url(caller, query, default=DEFAULT_NAME)
 
     async def _check_readable(self, invocation_id: bytes, caller: Caller) -> None:
         """Raise IngressError unless the invocation exists, is public, and belongs to one of the caller's services."""
@@ -112,13 +114,17 @@ class StreamUrls:
 
 def in_namespace_of_url(caller: Caller, query: bytes, default: str | None = None) -> Caller:
     """Return the reader of a stream whose URL has this query. Raises IngressError 400 or 403."""
-    named = dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get(NAMESPACE_PARAMETER, default)
+    named = _named_in(query, default)
     try:
         return caller if named is None else caller.choose(named)
     except BadNamespace as error:
         raise bad_request(str(error)) from None
     except ForbiddenNamespace as error:
         raise IngressError(403, str(error)) from None
+
+
+def _named_in(query: bytes, default: str | None) -> str | None:
+    return dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True)).get(NAMESPACE_PARAMETER, default)
 
 
 async def _key(signer: Signer) -> bytes:

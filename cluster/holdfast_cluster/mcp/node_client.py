@@ -7,11 +7,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from holdfast import codec as codecs
-from holdfast._client.credentials import Credentials
+from holdfast._client.credentials import Credentials, in_namespace, named_namespace
 from holdfast._client.ingress import RETRY_SECONDS_MAX, IngressConnection
 from holdfast.codec import Codec, CodecFailed
 from holdfast.ingress_errors import Unavailable
 from holdfast_proto import admin_pb2 as admin
+from holdfast_proto.namespaces import display_name
 
 T = TypeVar("T")
 
@@ -25,6 +26,15 @@ class NodeClient(IngressConnection):
     def __init__(self, address: str, credentials: Credentials, codec: Codec | None) -> None:
         super().__init__(address, credentials)
         self.codec = codec
+
+    @property
+    def named_namespace(self) -> str | None:
+        """The namespace that requests name, or None if the gateway's token decides."""
+        return named_namespace(self._credentials)
+
+    def in_namespace(self, namespace: str) -> NodeClient:
+        """Return another connection, whose requests name this namespace."""
+        return NodeClient(self.address, in_namespace(self._credentials, display_name(namespace)), self.codec)
 
     async def services(self) -> list[admin.Service]:
         response: admin.ListServicesResponse = await self._read("ListServices", admin.ListServicesRequest())

@@ -211,7 +211,7 @@ HTTP_ANSWERS = _add("http_answers_total", C, "HTTP responses: ingress or admin, 
 HTTP_CONNECTIONS = _add("http_connections", G, "Open HTTP connections.", "listener")
 HTTP_REFUSED = _add("http_connections_refused_total", C, "HTTP connections refused at the limit.", "listener")
 REQUESTS_REFUSED = _add(
-    "requests_refused_total", C, "Requests without a valid token: unknown, expired or forbidden.", "reason"
+    "requests_refused_total", C, "Requests without a valid token: unknown, expired, forbidden and so on.", "reason"
 )
 READY = _add("node_ready", G, "1 if the node can serve every partition, and neither a disk nor a log is stuck.")
 PROCESS_UP = _add("process_up", G, "Only with several processes: 1 if the process responded to this scrape.", "process")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from pathlib import Path
 
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
@@ -72,6 +73,8 @@ class LogServer:
         self._fabric = fabric = await open_fabric(config, self.security.nodes)
         self.log = log = await open_log(config, 0, fabric)
         log.on_fatal = self._fail
+        if self.security.provider is not None:
+            await self.security.provider.start(Path(config.node.data_dir))
         self.public_logs.open(log, config.log.public_logs)
         for what, server, port, setting in (
             ("gRPC listener", self.grpc, listen.grpc, "listen.grpc_port"),
@@ -118,6 +121,8 @@ class LogServer:
 
     async def stop(self) -> None:
         """Finish the accepted requests and close the write-ahead log."""
+        if self.security.provider is not None:
+            self.security.provider.close()
         await self.grpc.close(self.config.node.stop_grace_ms / 1000 + LAST_RESPONSES_SECONDS)
         if self._fabric is not None:
             await self._fabric.links.close()

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast_cluster.admin.access.session_sharing import SHARE_SESSIONS, SessionSharing
 from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
 from holdfast_cluster.admin.audit_tokens import TokenAudit
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
@@ -75,8 +76,10 @@ from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_security
+from holdfast_cluster.security.sessions import Sessions
 from holdfast_cluster.sql.query import NEWEST_INVOCATIONS, OLDER_INVOCATIONS, READ_ROWS, Queries
 from holdfast_cluster.ui.pages import Pages
+from holdfast_cluster.ui.sign_in import SignIn
 from holdfast_cluster.workers.grpc_api import REGISTER_WORKER, WorkersServicer
 from holdfast_cluster.workers.relay import Relay
 from holdfast_log.node.log_node import LogNode
@@ -244,14 +247,19 @@ class Node:
         secure = self.security.clients is not None
         ui_calls = ingress_http if tokens is None else AuditedIngress(ingress_http, self.ingress, administration.audit)
         serve_ui_calls = guard_http(ui_calls, tokens, Permission.CALL, checks_services=True)
-        pages = Pages(
-            serve_admin,
-            serve_ui_calls,
-            tokens,
+        ui_sessions = None if tokens is None else Sessions(tokens, config.security)
+        self._session_sharing: SessionSharing | None = None
+        if ui_sessions is not None:
+            self._session_sharing = SessionSharing(ui_sessions, self.router, signing_key, Path(config.node.data_dir))
+            self._internal_methods[SHARE_SESSIONS] = self._session_sharing.serve
+        sign_in = SignIn(
+            ui_sessions,
+            self.security.provider,
             secure=secure,
             grpc_port=lambda: self.grpc.port,
             namespaces=lambda: self.catalog.namespace_names,
         )
+        pages = Pages(serve_admin, serve_ui_calls, sign_in)
         self.admin = HttpServer("admin", pages, ADMIN_LIMITS)
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.log: LogNode | None = None
@@ -365,6 +373,10 @@ class Node:
         self.log = log = await open_log(config, config.node.partitions, fabric, has_siblings=self._layout is not None)
         log.on_fatal = self._fail
         await self.administration.audit_table.open(Path(config.node.data_dir))
+        if self.security.provider is not None:
+            await self.security.provider.start(Path(config.node.data_dir))
+        if self._session_sharing is not None:
+            await self._session_sharing.open()
         self.public_logs.open(log, config.log.public_logs)
         for partition in log.hosted:
             if partition < config.node.partitions:  # the others are public logs
@@ -483,6 +495,8 @@ class Node:
         await self.log.start()
         if self._fabric is not None:
             self.reconciler = self._reconcile(self.log, self.metadata)
+        if self._session_sharing is not None:
+            self._session_sharing.start()
         while not all(
             self.router.is_led(number) or self._has_failed(number) for number in range(self.router.partitions)
         ):
@@ -621,6 +635,10 @@ class Node:
             self._watch.cancel()
         self.attention.close()
         self.administration.blockages.close()
+        if self.security.provider is not None:
+            self.security.provider.close()
+        if self._session_sharing is not None:
+            await self._session_sharing.close()
         await self._versions.close()
         await self.administration.jobs.close()
         await self.administration.erasures.close()

@@ -24,6 +24,7 @@ CLI_AGENT = "holdfast-cli"
 """The user agent of the command line, whose calls and approvals are audited."""
 HIDDEN = "(hidden)"
 """What a caller gets instead of a value that it may not see."""
+HOW_TO_CHOOSE = f"--namespace, {NAMESPACE_VARIABLE} or the header {NAMESPACE_HEADER}"
 
 
 class ForbiddenNamespace(Exception):
@@ -45,13 +46,14 @@ class Caller(msgspec.Struct, frozen=True):
     """The namespaces that the token allows. None means all."""
     is_tenant: bool = False
     """Whether the token lists its namespaces, which excludes it from what belongs to the whole cluster."""
+    reference: str = ""
+    """Stands for the token in signed URLs; see `Tokens.resolve`."""
 
     def choose(self, named: str | None) -> Caller:
         """Return the caller of a request that has this namespace header. Raises BadNamespace or ForbiddenNamespace."""
         if named is None:
             if self.namespaces is not None and len(self.namespaces) > 1:
-                how = f"--namespace, {NAMESPACE_VARIABLE} or the header {NAMESPACE_HEADER}"
-                raise BadNamespace(f"{self._allowed_namespaces()}; choose one with {how}")
+                raise BadNamespace(f"{self._allowed_namespaces()}; choose one with {HOW_TO_CHOOSE}")
             return self
         namespace = parse_namespace(named)
         if self.namespaces is not None and namespace not in self.namespaces:

@@ -8,21 +8,35 @@ the handler has declared that it checks them itself; such a handler gets the `Ca
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+import logging
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextvars import ContextVar
 from typing import Any
 
 import grpc
 import grpc.aio
 
-from holdfast_cluster.http.message import Refused, Request, Responder, Screening, loggable, screen
+from holdfast_cluster.http.message import (
+    ANONYMOUS_BODY_BYTES_MAX,
+    INTERNAL_ERROR,
+    Refused,
+    Request,
+    Responder,
+    Screening,
+    loggable,
+    screen,
+)
 from holdfast_cluster.http.server_state import Handler
 from holdfast_cluster.security.caller import ANYONE, Caller, ForbiddenNamespace
 from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.tokens import Refusal, Tokens
+from holdfast_cluster.security.tokens import Access, Credential, Refusal, Tokens
 from holdfast_proto.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
 
+logger = logging.getLogger(__name__)
+
+SIGN_ON_METADATA = "holdfast-sign-on-bin"
+"""The trailing gRPC metadata that tells a client whose token is not accepted where to get one."""
 OPERATOR_METADATA = "x-holdfast-operator"
 """With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
 
@@ -47,6 +61,37 @@ def http_caller(request: Request) -> Caller:
 def route_of(request: Request) -> str:
     """Describe a request for a `Denial`."""
     return (request.method + b" " + loggable(request.target)).decode("latin-1")
+
+
+def named_namespace(request: Request) -> str | None:
+    named = request.headers.get(_NAMESPACE_HEADER)
+    return None if named is None else named.decode("latin-1")
+
+
+_responding: set[asyncio.Task[None]] = set()
+"""The event loop has only weak references to its tasks."""
+
+
+def respond_later(responding: Coroutine[Any, Any, None], responder: Responder) -> asyncio.Task[None]:
+    """Run a coroutine that answers a request, and answer with 500 if it fails."""
+
+    def finish(task: asyncio.Task[None]) -> None:
+        _responding.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("a request failed", exc_info=error)
+            responder.refuse(500, INTERNAL_ERROR)
+
+    task = asyncio.create_task(responding)
+    _responding.add(task)
+    task.add_done_callback(finish)
+    return task
+
+
+def _credential(request: Request) -> Credential:
+    if isinstance(request.caller, Access | Refusal):
+        return request.caller
+    raw = request.headers.get(b"authorization")
+    return None if raw is None else raw.decode("latin-1")
 
 
 def _in_namespace(caller: Caller, request: Request) -> Caller:
@@ -90,9 +135,29 @@ class _HttpGuard(Screening):
         self._open_targets = open_targets
 
     def screen(self, request: Request) -> bool:
-        return self._authorize(request)
+        if not self._lacks_key(request):
+            return self._authorize(request)
+        length = request.headers.get(b"content-length", b"")
+        if length.isdigit() and len(length) < 10 and int(length) <= ANONYMOUS_BODY_BYTES_MAX:
+            return False
+        raise Refused(*Refusal.KEYS_UNAVAILABLE.value)  # No large body is read for a token that may be forged.
 
     def __call__(self, request: Request, responder: Responder) -> None:
+        if self._lacks_key(request):
+            responder.on_disconnect = respond_later(self._handle_with_new_keys(request, responder), responder).cancel
+        else:
+            self._handle(request, responder)
+
+    def _lacks_key(self, request: Request) -> bool:
+        tokens = self._tokens
+        return tokens.sign_on is not None and tokens.authenticate(_credential(request)) is Refusal.UNKNOWN_KEY
+
+    async def _handle_with_new_keys(self, request: Request, responder: Responder) -> None:
+        request.caller = await self._tokens.authenticate_waiting(_credential(request))
+        responder.on_disconnect = None
+        self._handle(request, responder)
+
+    def _handle(self, request: Request, responder: Responder) -> None:
         try:
             self._authorize(request)
         except Refused as refused:
@@ -105,13 +170,12 @@ class _HttpGuard(Screening):
         if request.method == b"OPTIONS" or request.target in self._open_targets:
             return False
         tokens, needed = self._tokens, self._needed
+        given, named = _credential(request), named_namespace(request)
         # The header is removed, because the remaining ones are stored with the invocation and shown to its handler.
-        raw = request.headers.pop(b"authorization", None)
-        given = None if raw is None else raw.decode("latin-1")
+        request.headers.pop(b"authorization", None)
         permission = needed if isinstance(needed, Permission) else needed(request)
-        caller = tokens.admit(given, permission)
+        caller = tokens.admit(given, permission, named)
         if isinstance(caller, Refusal):
-            named = request.headers.get(_NAMESPACE_HEADER, b"").decode("latin-1") or None
             tokens.report(given, named, route_of(request), caller.message(permission))
             raise Refused(caller.value[0], caller.message(permission))
         try:
@@ -122,8 +186,10 @@ class _HttpGuard(Screening):
             if refused.status == 403:
                 tokens.deny(Denial(caller, route_of(request), refused.message))
             raise
+        if isinstance(given, Access):  # The fast path could not repeat the check that has produced it.
+            request.head = None
         if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
-            request.head.is_allowed = lambda: tokens.peek(given, permission) is caller
+            request.head.is_allowed = lambda: tokens.peek(given, permission, named) is caller
         return True
 
 
@@ -131,9 +197,10 @@ STREAM_REFUSAL_SECONDS = 1.0
 """Delay before a request stream is refused. A client that is about to write its first message would otherwise report
 that writing failed, instead of why."""
 _STATUS = {
-    Refusal.UNKNOWN: grpc.StatusCode.UNAUTHENTICATED,
-    Refusal.EXPIRED: grpc.StatusCode.UNAUTHENTICATED,
-    Refusal.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
+    400: grpc.StatusCode.INVALID_ARGUMENT,
+    401: grpc.StatusCode.UNAUTHENTICATED,
+    403: grpc.StatusCode.PERMISSION_DENIED,
+    503: grpc.StatusCode.UNAVAILABLE,
 }
 METHOD_KINDS: dict[tuple[bool, bool], Callable[..., Any]] = {
     (False, False): grpc.unary_unary_rpc_method_handler,
@@ -174,6 +241,11 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
             return Permission.DESCRIBE
         return self._permissions.get(path, Permission.ADMINISTER)
 
+    def _challenge(self, verdict: Caller | Refusal) -> tuple[tuple[str, bytes], ...]:
+        sign_on = None if self._tokens is None else self._tokens.sign_on
+        is_accepted = isinstance(verdict, Caller) or verdict in (Refusal.FORBIDDEN, Refusal.NO_NAMESPACE)
+        return () if sign_on is None or is_accepted else ((SIGN_ON_METADATA, sign_on.challenge()),)
+
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
@@ -188,14 +260,15 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in metadata):
             needed = Permission.OPERATE
         given = next((value for name, value in metadata if name == "authorization" and isinstance(value, str)), None)
-        caller = ANYONE if self._tokens is None else self._tokens.admit(given, needed)
+        namespace = ",".join(named) if named else None
+        caller = ANYONE if self._tokens is None else await self._tokens.admit_waiting(given, needed, namespace)
         if isinstance(caller, Refusal):
-            status, message = _STATUS[caller], caller.message(needed)
+            status, message = _STATUS[caller.value[0]], caller.message(needed)
         elif needed is Permission.DESCRIBE:
             return handler
         elif caller.reaches_cluster or path in self._checks_services:
             try:
-                chosen = caller.choose(",".join(named) if named else None)
+                chosen = caller.choose(namespace)
                 if chosen.namespace and path not in self._checks_services:
                     raise BadNamespace(chosen.needs_no_namespace(path.rpartition(".")[2]))
                 _CALLER.set(chosen)
@@ -209,14 +282,14 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
             message = caller.needs_cluster(path.rpartition(".")[2])
         if self._tokens is not None and status is not grpc.StatusCode.INVALID_ARGUMENT:
             if isinstance(caller, Refusal):
-                self._tokens.report(given, ",".join(named) or None, path.rpartition(".")[2], message)
+                self._tokens.report(given, namespace, path.rpartition(".")[2], message)
             else:
                 self._tokens.deny(Denial(caller, path.rpartition(".")[2], message))
 
         async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             if handler.request_streaming:
                 await asyncio.sleep(STREAM_REFUSAL_SECONDS)
-            await context.abort(status, message)
+            await context.abort(status, message, self._challenge(caller))
 
         # Always a streaming handler, because gRPC receives the whole message before it calls a unary one.
         return METHOD_KINDS[True, handler.response_streaming](refuse)

@@ -28,6 +28,7 @@ class Signature(msgspec.Struct, frozen=True):
     expires_s: int
     """Seconds since 1970."""
     token_name: str
+    """For a provider's token, the reference of its `Access`."""
     digest: str
 
     @staticmethod

@@ -7,6 +7,8 @@
 
 A token has 256 random bits, so an unsalted hash reveals nothing about it. The name selects the entry, so each request
 needs one constant-time comparison of hashes, and log lines can identify the caller.
+
+Any other bearer token is passed to the sign-on provider's checks, if there is a provider.
 """
 
 from __future__ import annotations
@@ -26,12 +28,13 @@ from enum import Enum
 from hmac import compare_digest
 from pathlib import Path
 from secrets import token_urlsafe
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.config.loading import parse_toml
-from holdfast_cluster.security.caller import Caller, ForbiddenNamespace
+from holdfast_cluster.security.caller import HOW_TO_CHOOSE, Caller, ForbiddenNamespace
 from holdfast_cluster.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.security.permissions import (
     ROLES,
@@ -40,7 +43,8 @@ from holdfast_cluster.security.permissions import (
     Permission,
     roles_with,
 )
-from holdfast_proto.namespaces import DEFAULT, BadNamespace, parse_namespace
+from holdfast_cluster.security.private_files import open_private
+from holdfast_proto.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
 from holdfast_proto.text import Unreadable, read
 from holdfast_proto.workers import covers
 
@@ -73,6 +77,41 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def has_expired(self) -> bool:
         return self.expires is not None and self.expires <= datetime.now(UTC)
+
+
+class Access(msgspec.Struct, frozen=True):
+    """What the holder of an authentic token may do. The token may have expired."""
+
+    name: str
+    reference: str
+    """Stands for the token in what nodes sign; see `Tokens.resolve`. It is no secret."""
+    rights: tuple[tuple[Entry, Caller], ...]
+    """One for a token of the file. A provider's token has one for each grant that it matches, in their order."""
+
+    @staticmethod
+    def of(name: str, reference: str, entries: Iterable[Entry]) -> Access:
+        return Access(
+            name, reference, tuple((each, replace(each.caller(name), reference=reference)) for each in entries)
+        )
+
+    @property
+    def entry(self) -> Entry:
+        """The first entry. All have the same hash and expiry."""
+        return self.rights[0][0]
+
+    @property
+    def namespaces(self) -> list[str] | None:
+        """The namespaces in which it has a role, as users write them. None means all."""
+        lists = [caller.namespaces for _, caller in self.rights]
+        return None if None in lists else list({display_name(name): None for each in lists for name in each or ()})
+
+    def select(self, named: str | None) -> tuple[Entry, Caller]:
+        """Return the first rights that allow the namespace in a header, or else some whose `Caller.choose` refuses."""
+        if len(self.rights) > 1:
+            for entry, caller in self.rights:
+                if caller.namespaces is None or (named or DEFAULT_NAME) in map(display_name, caller.namespaces):
+                    return entry, caller
+        return self.rights[0]
 
 
 def caller_with(name: str, role: str, services: Sequence[str] | None, namespaces: Sequence[str] | None) -> Caller:
@@ -136,15 +175,6 @@ def digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def find(entries: Mapping[str, Entry], authorization: str) -> tuple[str, Entry] | None:
-    """Return the name and the entry of the token in an Authorization header, or None if the token is unknown."""
-    scheme, _, token = authorization.partition(" ")
-    match = TOKEN.fullmatch(token.strip()) if scheme.lower() == "bearer" else None
-    if match is None or (entry := entries.get(match[1])) is None:
-        return None
-    return (match[1], entry) if compare_digest(digest(token.strip()), entry.sha256) else None
-
-
 # ---------------------------------------------------------------- the file
 
 
@@ -168,6 +198,14 @@ class Refusal(Enum):
     UNKNOWN = (401, "a known token is needed: Authorization: Bearer hf_...")
     EXPIRED = (401, "this token has expired: ask for a new one")
     FORBIDDEN = (403, "the role of this token does not allow that")
+    # The rest concern only the tokens of a sign-on provider.
+    WRONG_ISSUER = (401, "this token was issued by another provider")
+    WRONG_AUDIENCE = (401, "this token was issued for another audience")
+    INVALID = (401, "the signature, the algorithm or a required claim of this token is not valid")
+    UNKNOWN_KEY = (401, "this token is signed with a key that the provider does not publish")
+    KEYS_UNAVAILABLE = (503, "the key of this token could not be fetched from the provider yet; try again")
+    NO_GRANT = (403, "no grant in the sign-on file gives this user a role")
+    NO_NAMESPACE = (400, f"this user has roles in several namespaces; choose one with {HOW_TO_CHOOSE}")
 
     def message(self, needed: Permission) -> str:
         """Return the message for the sender of a request that requires this permission."""
@@ -177,99 +215,166 @@ class Refusal(Enum):
         return f"{self.value[1]}; it needs {'the role' if len(roles) == 1 else 'one of the roles'} {', '.join(roles)}"
 
 
-class Tokens:
-    """The tokens in a file, which is reloaded when it changes."""
+class SignOn(Protocol):
+    """The checks of a provider's tokens. Their implementation needs an extra, so it is imported only if it is used."""
 
-    def __init__(self, path: str) -> None:
+    on_changed: Callable[[], None]
+    """Called when the grants have changed, before a request can use them."""
+
+    def grants(self) -> dict[str, Entry]:
+        """Return the grants, by a description of whom they apply to."""
+
+    def verify(self, token: str) -> Access | Refusal: ...
+
+    def resolve(self, reference: str) -> Access | None: ...
+
+    async def refresh_keys(self) -> bool:
+        """Fetch the provider's keys, and return whether that has succeeded."""
+
+    def challenge(self) -> bytes:
+        """Return the JSON that tells `holdfast login` where to sign in."""
+
+
+Credential = str | Access | Refusal | None
+"""A request's Authorization header, or what an earlier check of its token or session has returned."""
+
+
+class Tokens:
+    """The tokens in a file, which is reloaded when it changes, and those of a sign-on provider.
+
+    The parameter ``named`` is a request's namespace header, on which the role of a provider's token depends.
+    """
+
+    def __init__(self, path: str | None, sign_on: SignOn | None = None) -> None:
         """Raises TokensError."""
         self.refused = Counter[Refusal]()
         self.on_denied: Callable[[Denial], None] = lambda _: None
         self.on_changed: Callable[[Mapping[str, Entry]], None] = lambda _: None
         """Called with the entries of a changed file, before a request can use them."""
-        self._path = path
-        self._stamp = self._stat()
-        self._entries: dict[str, Entry] = {}
-        self._callers: dict[str, Caller] = {}
-        self._load()
-        self._problem = ""
-        self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
+        self.sign_on = sign_on
+        self._file = None if path is None else _TokenFile(path, self._announce_change)
+        if sign_on is not None:
+            sign_on.on_changed = self._announce_change
         self._next_log = 0.0
         self._unlogged = 0
 
-    def find(self, authorization: str) -> tuple[str, Entry] | None:
-        """Return the name and the entry of a token, which may have expired, or None if it is unknown."""
-        return find(self._current(), authorization)
+    def authenticate(self, given: Credential) -> Access | Refusal:
+        if not isinstance(given, str):
+            return Refusal.UNKNOWN if given is None else given
+        scheme, _, token = given.partition(" ")
+        if scheme.lower() != "bearer":
+            return Refusal.UNKNOWN
+        match = TOKEN.fullmatch(token := token.strip())
+        if match is None:
+            return Refusal.UNKNOWN if self.sign_on is None else self.sign_on.verify(token)
+        access = None if self._file is None else self._file.current().get(match[1])
+        return access if access is not None and compare_digest(digest(token), access.entry.sha256) else Refusal.UNKNOWN
 
     def entries(self) -> Mapping[str, Entry]:
-        return self._current()
+        """Return the entries of the file, and the provider's grants in the same form."""
+        listed = {} if self._file is None else {name: each.entry for name, each in self._file.current().items()}
+        return listed if self.sign_on is None else listed | self.sign_on.grants()
+
+    def _announce_change(self) -> None:
+        self.on_changed(self.entries())
 
     def deny(self, denial: Denial) -> None:
         """Count and report a request that `admit` has passed, but that goes beyond its services or namespaces."""
         self.refused[Refusal.FORBIDDEN] += 1
         self.on_denied(denial)
 
-    def report(self, authorization: str | None, named: str | None, what: str, reason: str) -> None:
+    def report(self, given: Credential, named: str | None, what: str, reason: str) -> None:
         """Report a request that `admit` has refused, in the namespace that it names if its token allows that."""
         caller = UNIDENTIFIED
-        if (found := self.find(authorization or "")) is not None:
-            caller = found[1].caller(found[0])
+        if isinstance(access := self.authenticate(given), Access):
+            _, caller = access.select(named)
             with suppress(BadNamespace, ForbiddenNamespace):
                 caller = caller.choose(named)
         self.on_denied(Denial(caller, what, reason))
 
-    def entry(self, name: str) -> Entry | None:
-        return self._current().get(name)
+    async def authenticate_waiting(self, given: Credential) -> Access | Refusal:
+        """Like `authenticate`, but ask the provider for a key that is not known yet."""
+        found = self.authenticate(given)
+        if found is not Refusal.UNKNOWN_KEY or self.sign_on is None:
+            return found
+        is_current = await self.sign_on.refresh_keys()
+        found = self.authenticate(given)
+        return Refusal.KEYS_UNAVAILABLE if found is Refusal.UNKNOWN_KEY and not is_current else found
 
-    def excluded_services(self, authorization: str, services: Iterable[str]) -> list[str]:
-        """Return those of ``services`` that a token does not cover; all of them if it is unknown."""
-        found = self.find(authorization)
-        return [service for service in services if found is None or not found[1].covers(service)]
+    def resolve(self, reference: str) -> Access | None:
+        """Return the present access for a reference. Anyone can make one up, so trust it only under a signature."""
+        if NAME.fullmatch(reference):
+            return None if self._file is None else self._file.current().get(reference)
+        return None if self.sign_on is None else self.sign_on.resolve(reference)
 
-    def admit(self, authorization: str | None, needed: Permission) -> Caller | Refusal:
+    def admit(self, given: Credential, needed: Permission, named: str | None = None) -> Caller | Refusal:
         """Return the sender of a request, or why the request is refused. A refusal is counted and logged."""
-        verdict = self.peek(authorization, needed)
+        verdict = self.peek(given, needed, named)
         if isinstance(verdict, Refusal):
             self.refused[verdict] += 1
-            self._log_refusal(verdict, authorization)
+            self._log_refusal(verdict, given)
         return verdict
 
-    def peek(self, authorization: str | None, needed: Permission) -> Caller | Refusal:
+    async def admit_waiting(self, given: Credential, needed: Permission, named: str | None) -> Caller | Refusal:
+        """Like `admit`, but ask the provider for a key that is not known yet."""
+        if self.sign_on is not None and self.authenticate(given) is Refusal.UNKNOWN_KEY:
+            given = await self.authenticate_waiting(given)
+        return self.admit(given, needed, named)
+
+    def peek(self, given: Credential, needed: Permission, named: str | None = None) -> Caller | Refusal:
         """Return the same as `admit`, without counting or logging a refusal."""
-        found = find(self._current(), authorization) if authorization else None
-        if found is None:
-            return Refusal.UNKNOWN
-        name, entry = found
+        access = self.authenticate(given)
+        if isinstance(access, Refusal):
+            return access
+        entry, caller = access.select(named)
         if entry.has_expired:
             return Refusal.EXPIRED
-        return self._callers[name] if needed in ROLES[entry.role] else Refusal.FORBIDDEN
+        if named is None and len(access.rights) > 1 and len(access.namespaces or ()) > 1:
+            return Refusal.NO_NAMESPACE
+        return caller if needed in ROLES[entry.role] else Refusal.FORBIDDEN
 
-    def _log_refusal(self, refusal: Refusal, authorization: str | None) -> None:
+    def _log_refusal(self, refusal: Refusal, given: Credential) -> None:
         """Log a refusal, at a limited rate. Only the token's name is logged."""
         self._unlogged += 1
         now = time.monotonic()
         if now < self._next_log:
             return
-        named = TOKEN.search(authorization or "")
-        who = f"with a token of {named[1]!r}" if named else "without a token"
+        if isinstance(access := self.authenticate(given), Access):
+            who = f"with a token of {access.name!r}"
+        elif isinstance(given, str) and (named := TOKEN.search(given)):
+            who = f"with a token of {named[1]!r}"
+        else:
+            who = "without a token" if refusal is Refusal.UNKNOWN else "with a provider's token"
         more = f"; {self._unlogged - 1} more were refused since the last such line" if self._unlogged > 1 else ""
         logger.warning("a request %s was refused: %s%s", who, refusal.value[1], more)
         self._unlogged, self._next_log = 0, now + LOG_INTERVAL_SECONDS
 
-    def _current(self) -> dict[str, Entry]:
+
+class _TokenFile:
+    def __init__(self, path: str, on_changed: Callable[[], None]) -> None:
+        """Raises TokensError."""
+        self._on_changed = on_changed
+        self._path = path
+        self._stamp = file_stamp("security.tokens", path)
+        self._entries = self._read()
+        self._problem = ""
+        self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
+
+    def current(self) -> dict[str, Access]:
         now = time.monotonic()
         if now >= self._next_reload:
             self._next_reload = now + RELOAD_INTERVAL_SECONDS
             before = self._entries
             self._refresh()
-            if self._entries is not before:
-                self.on_changed(self._entries)
+            if self._entries != before:
+                self._on_changed()
         return self._entries
 
     def _refresh(self) -> None:
         try:
-            stamp = self._stat()
+            stamp = file_stamp("security.tokens", self._path)
             if stamp != self._stamp:
-                self._load()
+                self._entries = self._read()
                 self._stamp = stamp
                 logger.info("%d tokens were read again from %s", len(self._entries), self._path)
             self._problem = ""
@@ -279,7 +384,7 @@ class Tokens:
                 logger.error("%s; the earlier tokens remain valid if the file still contains them", error)
             self._entries = self._entries_still_in_file()
 
-    def _entries_still_in_file(self) -> dict[str, Entry]:
+    def _entries_still_in_file(self) -> dict[str, Access]:
         """Return the earlier entries whose hashes the file still contains, so that revoking works even if it is
         invalid.
         """
@@ -288,21 +393,22 @@ class Tokens:
             content = Path(self._path).read_bytes().replace(b"\0", b"").lower()
         except OSError:
             return self._entries  # The file may be in the middle of being replaced.
-        return {name: entry for name, entry in self._entries.items() if entry.sha256.encode() in content}
+        return {name: each for name, each in self._entries.items() if each.entry.sha256.encode() in content}
 
-    def _stat(self) -> tuple[int, int, int]:
-        try:
-            status = os.stat(self._path)
-        except OSError as error:
-            raise TokensError(f"security.tokens: {self._path} can't be read: {error.strerror}") from error
-        if status.st_mode & stat.S_IWOTH:
-            what = "every user of this machine may write it, and so create tokens"
-            raise TokensError(f"security.tokens: {self._path}: {what}; chmod o-w {self._path}")
-        return status.st_ino, status.st_mtime_ns, status.st_size
+    def _read(self) -> dict[str, Access]:
+        return {name: Access.of(name, name, [entry]) for name, entry in read_entries(self._path).items()}
 
-    def _load(self) -> None:
-        self._entries = read_entries(self._path)
-        self._callers = {name: entry.caller(name) for name, entry in self._entries.items()}
+
+def file_stamp(setting: str, path: str) -> tuple[int, int, int]:
+    """Return a value that changes with a file that grants access. Raises TokensError."""
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        raise TokensError(f"{setting}: {path} can't be read: {error.strerror}") from error
+    if status.st_mode & stat.S_IWOTH:
+        what = "every user of this machine may write it, and so create tokens"
+        raise TokensError(f"{setting}: {path}: {what}; chmod o-w {path}")
+    return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def read_entries(path: str) -> dict[str, Entry]:
@@ -352,7 +458,7 @@ def add_entry(path: str, name: str, entry: str) -> None:
     separator = "\n" if before else ""
     new = f"{path}.new"
     try:
-        with open(new, "x", opener=_private) as file:
+        with open(new, "x", opener=open_private) as file:
             file.write(before.rstrip("\n") + "\n" * bool(before) + separator + entry)
             file.flush()
             os.fsync(file.fileno())
@@ -361,7 +467,3 @@ def add_entry(path: str, name: str, entry: str) -> None:
         os.replace(new, path)
     except OSError as error:
         raise TokensError(f"{error.filename or path} can't be written: {error.strerror}") from error
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)

@@ -23,11 +23,11 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
 from http.client import HTTPException
-from typing import Any
 
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
+from holdfast_cluster.http.redirects import NoRedirects
 from holdfast_cluster.tracing.otel import TracingOptions
 from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
 from holdfast_partition_processor.model.trace import Attributes, Span
@@ -70,7 +70,7 @@ class Exporter:
         resource = pb.Resource(attributes=named)
         self._resource = pb.ResourceSpans(resource=resource)
         self._resource.scope_spans.add(scope=pb.Scope(name=SCOPE, version=options.resource.get("service.version", "")))
-        handlers: list[urllib.request.BaseHandler] = [_NoRedirects()]
+        handlers: list[urllib.request.BaseHandler] = [NoRedirects()]
         if options.tls is not None:
             handlers.append(urllib.request.HTTPSHandler(context=options.tls))
         self._opener = urllib.request.build_opener(*handlers)
@@ -190,13 +190,6 @@ def _split(spans: list[bytes], bytes_max: int) -> Iterator[list[bytes]]:
             start, size = index, 0
         size += len(span)
     yield spans[start:]
-
-
-class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """Refuses redirects, because the request's headers may hold a token that must not reach another host."""
-
-    def redirect_request(self, *_: Any) -> None:
-        return None
 
 
 def _shortened(attributes: Attributes) -> Attributes:

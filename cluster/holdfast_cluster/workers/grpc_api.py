@@ -173,7 +173,6 @@ class WorkersServicer:
     # ------------------------------------------------------------ registration
 
     async def _register(self, request: pb.RegisterRequest, context: Context) -> pb.RegisterResponse:
-        authorization = _metadata(context).get("authorization")
         namespace = grpc_caller().namespace
         await self._authorize(context, [qualify(namespace, service.name) for service in request.manifest.services])
         caller, audited = grpc_caller().name, pb.RegisterRequest(version=request.version)
@@ -182,7 +181,7 @@ class WorkersServicer:
         try:
             if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
                 raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
-            request.token_services[:] = self._token_services(authorization)
+            request.token_services[:] = grpc_caller().services or ()
             request.version = qualify(namespace, request.version)  # It tells the leader the namespace.
             router, serialized = self._node.router, request.SerializeToString()
             if router.alone:
@@ -205,11 +204,6 @@ class WorkersServicer:
             self._audit.done(record)
             await self._audit.flush()
         return response
-
-    def _token_services(self, authorization: str | None) -> Sequence[str]:
-        """Return the services to which a token is limited; none if it may serve all."""
-        found = None if self._tokens is None else self._tokens.find(authorization or "")
-        return () if found is None else found[1].caller(found[0]).services or ()
 
     async def _is_foreign_version(self, version: str, context: Context) -> bool:
         """Return whether a version is registered with a service that the call's token does not cover."""
@@ -311,10 +305,11 @@ class WorkersServicer:
         """Return why the token may not serve ``services``, or None if it may."""
         if self._tokens is None:
             return None
-        if isinstance(caller := self._tokens.peek(authorization, Permission.SERVE), Refusal):
+        named = display_name(grpc_caller().namespace)
+        if isinstance(caller := self._tokens.peek(authorization, Permission.SERVE, named), Refusal):
             return str(caller.value[1])
         try:
-            caller = caller.choose(display_name(grpc_caller().namespace))
+            caller = caller.choose(named)
         except ForbiddenNamespace as error:
             return str(error)
         if excluded := [local_name(service) for service in services if not caller.covers(service)]:

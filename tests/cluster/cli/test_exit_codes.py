@@ -76,6 +76,7 @@ CLIENT_COMMANDS = [
     ("jobs", "list"),
     *(("jobs", verb, "job_1") for verb in ("describe", "wait", "items", "cancel")),
     ("audit",),
+    ("login",),
     ("erasures",),
     ("erase", "counter", "k", "--yes"),
     ("namespaces", "list"),
@@ -152,6 +153,7 @@ def test_an_unreachable_node_is_code_4_for_every_command(
 
 def test_the_list_covers_every_command_that_contacts_a_node() -> None:
     clients = {path for path, command in leaves(cli) if any(option.name == "address" for option in command.params)}
+    clients.remove(("logout",))  # Its address only selects a file.
     covered = {path for path in clients for arguments in CLIENT_COMMANDS if arguments[: len(path)] == path}
     assert covered == clients - LONG_RUNNING
 

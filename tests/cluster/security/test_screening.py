@@ -9,14 +9,17 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
+from holdfast_cluster.config.config import SecurityConfig
 from holdfast_cluster.http.message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
 from holdfast_cluster.http.server import HttpServer
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_cluster.security import guards
 from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.sessions import Sessions
 from holdfast_cluster.security.tokens import Tokens
 from holdfast_cluster.ui.pages import Pages
+from holdfast_cluster.ui.sign_in import SignIn
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
 from holdfast_proto.grpc_wire import SETTINGS, Code, start_call
@@ -48,7 +51,8 @@ def tokens(tmp_path):
 @pytest.fixture
 async def server(tokens):
     guarded = guard_http(ScriptedHandler(), tokens, Permission.CALL, b"/health")
-    async with serving(Pages(guarded, guarded, tokens, secure=False, grpc_port=lambda: 0), HttpLimits()) as server:
+    sign_in = SignIn(Sessions(tokens, SecurityConfig()), None, secure=False, grpc_port=lambda: 0)
+    async with serving(Pages(guarded, guarded, sign_in), HttpLimits()) as server:
         yield server
 
 

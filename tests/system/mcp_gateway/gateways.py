@@ -20,10 +20,11 @@ VERSION = "2026-07-28"
 
 
 class HttpGateway:
-    def __init__(self, directory: Path, node_port: int, *options: str) -> None:
+    def __init__(self, directory: Path, node_port: int, *options: str, sign_on: Path | None = None) -> None:
         self.port = free_ports(1)
         self.url = f"http://127.0.0.1:{self.port}/mcp"
         command = [HOLDFAST, "mcp", "--http", str(self.port), "--address", f"127.0.0.1:{node_port}", *options]
+        command += [] if sign_on is None else ["--sign-on", str(sign_on), "--url", self.url]
         self.process = Process("gateway", command, directory / f"gateway-{self.port}.log")
 
     def __enter__(self) -> HttpGateway:

@@ -8,7 +8,9 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import click
 
@@ -86,8 +88,11 @@ class Connection:
 
 
 @contextmanager
-def connect(address: str) -> Iterator[Connection]:
-    """Open a channel, which connects on its first RPC. Raise `CommandFailed` if the address is malformed."""
+def connect(address: str, *, anonymous: bool = False) -> Iterator[Connection]:
+    """Open a channel, which connects on its first RPC. Raise `CommandFailed` if the address is malformed.
+
+    An ``anonymous`` one sends neither a token nor a namespace.
+    """
     import grpc
 
     from holdfast_cluster.security.caller import CLI_AGENT
@@ -104,10 +109,7 @@ def connect(address: str) -> Iterator[Connection]:
         ("grpc.http2.ping_timeout_ms", 10_000),
         ("grpc.http2.max_pings_without_data", 0),
     ]
-    try:
-        target, secure = grpc_target(address)
-    except Unreadable as error:
-        raise CommandFailed(f"address {address!r} {error}", USAGE) from None
+    target, secure = _target(address)
     ca, token = _credentials()
     if secure and ca is None:
         ca = b""
@@ -117,7 +119,38 @@ def connect(address: str) -> Iterator[Connection]:
         channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca or None), options=options)
     namespace = click.get_current_context().meta.get(NAMESPACE_VARIABLE)
     with channel:
-        yield Connection(address, AuthorizedChannel(channel, token, namespace) if token or namespace else channel)
+        if anonymous:
+            yield Connection(address, channel)
+        elif token is None and os.path.exists(path := _login_of_command(address, tls=ca is not None)):
+            from holdfast_cluster.cli.common.logins import LoginFile
+
+            yield Connection(address, AuthorizedChannel(channel, LoginFile(path).token, namespace))
+        else:
+            yield Connection(
+                address, AuthorizedChannel(channel, lambda: token, namespace) if token or namespace else channel
+            )
+
+
+def login_path(address: str, *, tls: bool | None = None) -> Path:
+    """Return the file of `holdfast login` for an address. A login that was made with TLS is never sent without it."""
+    target, secure = _target(address)
+    if tls is None:
+        tls = secure or click.get_current_context().meta.get(CA) is not None
+    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    return Path(home, "holdfast", "logins", f"{'grpcs' if tls else 'grpc'}-{quote(target, safe='')}.json")
+
+
+def _login_of_command(address: str, *, tls: bool) -> Path:
+    """Return the login of the command's first address, which also serves for a leader to which that node refers."""
+    path: Path = click.get_current_context().meta.setdefault(f"login, tls={tls}", login_path(address, tls=tls))
+    return path
+
+
+def _target(address: str) -> tuple[str, bool]:
+    try:
+        return grpc_target(address)
+    except Unreadable as error:
+        raise CommandFailed(f"address {address!r} {error}", USAGE) from None
 
 
 def _credentials() -> tuple[bytes | None, str | None]:
@@ -177,7 +210,7 @@ def failure_of_status(code: Any, details: str, address: str, *, names_invocation
         case grpc.StatusCode.INVALID_ARGUMENT:
             return CommandFailed(details, USAGE)
         case grpc.StatusCode.UNAUTHENTICATED:
-            return CommandFailed(f"{address}: {details}; see --token-file", FAILED)
+            return CommandFailed(f"{address}: {details}; see --token-file or `holdfast login`", FAILED)
         case grpc.StatusCode.UNAVAILABLE if _is_tls_error(details):
             hint = "check that it uses TLS, and that its certificate is for this name and signed by the CA (--ca)."
             return CommandFailed(f"no TLS connection with {address}: {hint} {details}", UNAVAILABLE)
@@ -237,10 +270,10 @@ class AuthorizedChannel:
     gRPC's call credentials can't be used, because they require TLS, which a proxy may have terminated.
     """
 
-    def __init__(self, channel: grpc.Channel, token: str | None, namespace: str | None) -> None:
+    def __init__(self, channel: grpc.Channel, token: Callable[[], str | None], namespace: str | None) -> None:
         self._channel = channel
-        given = {"authorization": token and f"Bearer {token}", NAMESPACE_HEADER: namespace}
-        self._metadata = tuple((name, value) for name, value in given.items() if value)
+        self._token = token
+        self._named = namespace
         self._namespace = namespace and parse_namespace(namespace)
 
     def unary_unary(self, path: str, **options: Any) -> _AuthorizedMethod:
@@ -252,18 +285,23 @@ class AuthorizedChannel:
     def stream_stream(self, path: str, **options: Any) -> _AuthorizedMethod:
         return self._method(self._channel.stream_stream, path, options)
 
+    def _metadata(self) -> Metadata:
+        token = self._token()  # A command may outlast a provider's token.
+        given = {"authorization": token and f"Bearer {token}", NAMESPACE_HEADER: self._named}
+        return tuple((name, value) for name, value in given.items() if value)
+
     def _method(self, create: Callable[..., Any], path: str, options: dict[str, Any]) -> _AuthorizedMethod:
         return _AuthorizedMethod(create(method_path(path, self._namespace), **options), self._metadata)
 
 
 class _AuthorizedMethod:
-    def __init__(self, method: Any, metadata: tuple[tuple[str, str], ...]) -> None:
+    def __init__(self, method: Any, metadata: Callable[[], Metadata]) -> None:
         self._method = method
         self._metadata = metadata
 
     def __call__(self, request: Any, **options: Any) -> Any:
-        metadata = (*self._metadata, *options.pop("metadata", ()))
+        metadata = (*self._metadata(), *options.pop("metadata", ()))
         return self._method(request, metadata=metadata, **options)
 
     def future(self, request: Any, **options: Any) -> Any:
-        return self._method.future(request, metadata=self._metadata, **options)
+        return self._method.future(request, metadata=self._metadata(), **options)

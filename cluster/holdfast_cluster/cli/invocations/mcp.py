@@ -14,6 +14,7 @@ from contextlib import redirect_stdout
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import click
 
@@ -27,6 +28,7 @@ from holdfast_proto.text import Unreadable, file_path, host_port
 
 if TYPE_CHECKING:
     from holdfast.codec import Codec
+    from holdfast_cluster.mcp.authorization import ProtectedResource
     from holdfast_cluster.mcp.clients import Limits
     from holdfast_cluster.mcp.node_client import NodeClient
 
@@ -49,6 +51,9 @@ _ORIGIN = re.compile(rf"[a-z][a-z0-9+.-]*://({_HOST.pattern})(:[0-9]+)?")
     help=f"Serve streamable HTTP instead of stdio; without a value, on {DEFAULT_HOST}:{DEFAULT_PORT}.",
 )
 @click.option("--tokens", metavar="FILE", help="The file of the tokens that HTTP clients need; see holdfast token.")
+@click.option("--sign-on", metavar="FILE", help="Accept the tokens of the provider in this file; needs --url.")
+@click.option("--url", metavar="URL", help="The gateway's URL, as clients that sign on are given it.")
+@click.option("--audience", metavar="TEXT", help="The audience of the provider's tokens, if it is not --url.")
 @click.option("--certificate", metavar="FILE", help="Serve HTTPS with this PEM certificate.")
 @click.option("--key", metavar="FILE", help="The certificate's private key.")
 @click.option("--allow-host", multiple=True, metavar="NAME", help="A host name in clients' URLs; repeatable.")
@@ -161,6 +166,7 @@ def _load_codec(name: str) -> Codec:
 def _prepare_http(
     node: NodeClient, address: str, limits: Limits, *, has_token: bool, tokens: str | None, certificate: str | None,
     key: str | None, allow_host: tuple[str, ...], allow_origin: tuple[str, ...], insecure: bool,
+    sign_on: str | None, url: str | None, audience: str | None,
 ) -> Coroutine[Any, Any, None]:  # fmt: skip
     """Check the options, bind the port, and return the coroutine that serves it. Raises CommandFailed, OSError."""
     from holdfast_cluster.config.rules import is_loopback
@@ -175,17 +181,21 @@ def _prepare_http(
         raise CommandFailed(f"--http {address!r} {error}", USAGE) from None
     if (certificate is None) != (key is None):
         raise CommandFailed("pass --certificate and --key together", USAGE)
-    is_local = is_loopback(host)
-    missing = ["--tokens"] if tokens is None and (has_token or not is_local) else []
+    resource = _resource(sign_on, url, audience)
+    if url is not None:
+        allow_host = (*allow_host, re.sub(r":\d+$", "", urlsplit(url).netloc))
+    is_local, is_open = is_loopback(host), tokens is None and resource is None
+    missing = ["--tokens"] if is_open and (has_token or not is_local) else []
     missing += ["--certificate", "--key"] if certificate is None and not is_local else []
     if missing:
-        risk = f"everyone who reaches {host} could " + ("use the tools" if tokens is None else "read the tokens")
+        risk = f"everyone who reaches {host} could " + ("use the tools" if is_open else "read the tokens")
         if not insecure:
             raise CommandFailed(f"{risk}: pass {', '.join(missing)}, or accept that with --insecure", USAGE)
         logger.warning("%s (--insecure is set)", risk)
     _check_names(host, allow_host, allow_origin)
     options = HttpOptions(
-        tokens=None if tokens is None else Tokens(file_path(tokens)),
+        tokens=None if is_open else Tokens(tokens and file_path(tokens), resource.provider if resource else None),
+        resource=resource,
         tls=Tls(TlsFiles(file_path(certificate), file_path(key)), protocols=("http/1.1",))
         if certificate and key
         else None,
@@ -198,6 +208,22 @@ def _prepare_http(
     except OSError as error:
         raise CommandFailed(f"can't listen on {host}:{port}: {error.strerror}", FAILED) from None
     return serve_http(node, listener, options, limits)
+
+
+def _resource(sign_on: str | None, url: str | None, audience: str | None) -> ProtectedResource | None:
+    from holdfast_cluster.mcp.authorization import ProtectedResource
+    from holdfast_cluster.security.security import open_provider
+    from holdfast_cluster.security.sign_on.oauth import SignOnFailed, check_url
+
+    if sign_on is None or url is None:
+        if sign_on or url or audience:
+            raise CommandFailed("to accept a provider's tokens, pass both --sign-on and --url", USAGE)
+        return None
+    try:
+        check_url(url)
+    except SignOnFailed as error:
+        raise CommandFailed(f"--url {error}", USAGE) from None
+    return ProtectedResource(url, open_provider(file_path(sign_on), audience or url))
 
 
 def _check_names(host: str, allow_host: tuple[str, ...], allow_origin: tuple[str, ...]) -> None:

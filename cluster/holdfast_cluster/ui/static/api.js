@@ -83,7 +83,12 @@ export const isAttribute = text => /^[^\s=/]+=./s.test(text);
 export const manualPage = async name => (await request("GET", `manual/${part(name)}.json`)).document;
 export const session = async () => (await request("GET", "session")).document;
 export const signIn = async token => (await request("POST", "session", token)).document;
-export const signOut = () => request("DELETE", "session");
+export const startSignOn = async redirect_uri => (await request("POST", "sign-on", JSON.stringify({ redirect_uri }))).document.url;
+export const finishSignOn = (redirect_uri, query) => request("PUT", "sign-on", JSON.stringify({ redirect_uri, query }), 60);
+let renewal;
+export const renewSession = () => (renewal = request("PATCH", "session"));
+/** Waits for a renewal, whose response would set the cookie again. */
+export const signOut = () => Promise.allSettled([renewal]).then(() => request("DELETE", "session"));
 
 async function table(method, path, body) {
 	const { document, missing } = await request(method, `api/${path}`, body);

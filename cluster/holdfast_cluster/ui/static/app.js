@@ -5,6 +5,7 @@ import { lacksLeaders, loadProblems, problems } from "./attention.js";
 import { clock, count, toggleUtc, usesUtc } from "./format.js";
 import { coversCluster, coversNamespace, empty, icon, link, permits, richText } from "./parts.js";
 import { openSearch } from "./search.js";
+import { attend, finishSignOn, signInForm } from "./session.js";
 
 const PAGES = [
 	["", "Home", "home"],
@@ -97,7 +98,7 @@ function frame() {
 				icon("running"),
 				usesUtc() ? "UTC" : "Local time"
 			),
-			permits.signed && h("button.plainly", { onclick: () => api.signOut().finally(() => location.reload()) }, "Sign out")
+			permits.signed && h("button.plainly", { title: permits.name, onclick: () => api.signOut().finally(() => location.reload()) }, "Sign out")
 		)
 	);
 }
@@ -209,28 +210,10 @@ export function go(to, { replace = false } = {}) {
 
 function signIn() {
 	mustSignIn = true;
+	permits.signed = false;
 	health = { text: "Not signed in", tone: "" };
 	drawFrame();
-	return h(
-		"form.signin",
-		{
-			onsubmit: async event => {
-				event.preventDefault();
-				const box = event.target;
-				try {
-					await api.signIn(box.querySelector("input").value.trim());
-					location.reload();
-				} catch (error) {
-					box.querySelector("output").replaceChildren(...richText(error.message));
-				}
-			}
-		},
-		h("h1", "Sign in"),
-		h("p.quiet", richText("This node requires a token. Create one with `holdfast token NAME --role operator`. The role read-only can view everything but change nothing.")),
-		h("label.field", h("span", "Token"), h("input", { type: "password", name: "token", autocomplete: "current-password", required: true, placeholder: "hf_…" })),
-		h("output.bad", { role: "alert" }),
-		h("button.primary", { type: "submit" }, "Sign in")
-	);
+	return signInForm();
 }
 
 /** Long-polls the node for changes and notifies the current page. */
@@ -297,6 +280,7 @@ addEventListener("keydown", event => {
 	}
 });
 
+await finishSignOn();
 document.body.append(
 	h("a.skip", { href: "#main" }, "Skip to content"),
 	frame(),
@@ -308,12 +292,14 @@ if (who)
 	Object.assign(permits, Object.fromEntries(who.permits.map(one => [one, true])), {
 		signed: who.needed && who.permits.length > 0,
 		known: true,
+		name: who.name,
 		services: who.services,
 		namespaces: who.namespaces,
 		cluster: who.cluster,
 		payloads: who.payloads,
 		address: `${location.hostname}:${who.grpc_port}`.replace(/^(localhost|127.0.0.1):8081$/, "")
 	});
+attend(who);
 mustSignIn = !!who?.needed && !permits.signed;
 if (who?.must_choose_namespace && !api.NAMESPACE) location.replace(api.rootOf(who.namespaces[0]) + location.pathname.slice(api.ROOT.length) + location.search + location.hash);
 else {

@@ -1,0 +1,83 @@
+"""Gives all nodes the key of the web UI's sessions, and the list of those that have signed out.
+
+Each node periodically merges its list with that of partition 0's leader. The list is not in the log, because signing
+out must work without a quorum; instead every node has a copy in a file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+from pathlib import Path
+
+import msgspec
+
+from holdfast_cluster.admin.access.signing_key import FETCH_SECONDS_MAX, SigningKey
+from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.routing.admin_error import AdminError
+from holdfast_cluster.routing.router import Router
+from holdfast_cluster.security.private_files import read_saved, save
+from holdfast_cluster.security.sessions import Sessions, SharedState
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+
+logger = logging.getLogger(__name__)
+
+SHARE_SESSIONS = "ShareSessions"
+"""The internal method that takes and returns a `SharedState` without its key."""
+FILE = "sessions.json"
+INTERVAL_SECONDS = 2.0
+
+
+class SessionSharing:
+    def __init__(self, sessions: Sessions, router: Router, signing_key: SigningKey, data_dir: Path) -> None:
+        self._sessions = sessions
+        self._router = router
+        self._signing_key = signing_key
+        self._path = data_dir / FILE
+        self._saved = SharedState()
+        self._saving = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        self._saved = await read_saved(self._path, SharedState) or SharedState()
+        self._sessions.merge(self._saved)
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run())
+
+    async def close(self) -> None:
+        if self._task is not None:
+            async with self._saving:  # A cancelled write would continue in its thread.
+                self._task.cancel()
+            await asyncio.wait([self._task])
+            await self._save()
+
+    async def serve(self, request: bytes) -> bytes:
+        self._sessions.merge(msgspec.json.decode(request, type=SharedState))
+        return self._signed_out()
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._exchange()
+            except AdminError as error:
+                logger.debug("the sessions of the web UI can't be shared now: %s", error.message)
+            await self._save()
+            await asyncio.sleep(INTERVAL_SECONDS)
+
+    async def _exchange(self) -> None:
+        self._sessions.merge(SharedState(key=hmac.digest(await self._signing_key.get(), b"sessions", "sha256")))
+        response = await at_leader(
+            self._router, CATALOG_PARTITION, SHARE_SESSIONS, self._signed_out(), seconds_max=FETCH_SECONDS_MAX
+        )
+        self._sessions.merge(msgspec.json.decode(response, type=SharedState))
+
+    def _signed_out(self) -> bytes:
+        return msgspec.json.encode(SharedState(signed_out=self._sessions.shared.signed_out))
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if self._sessions.shared != self._saved:
+                self._saved = self._sessions.shared
+                await save(self._path, self._saved)

@@ -1,0 +1,312 @@
+"""A provider's tokens: their checks, the grants, key rotation and outages. tests/ui has a real provider."""
+
+import asyncio
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, nullcontext
+from urllib.parse import parse_qsl
+
+import grpc
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+from holdfast import Context, Endpoint, Service
+from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
+from holdfast_cluster.cli.common.logins import Login, LoginFile
+from holdfast_cluster.security.caller import ForbiddenNamespace
+from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.security.security import open_provider
+from holdfast_cluster.security.sign_on import keys
+from holdfast_cluster.security.sign_on import provider as provider_module
+from holdfast_cluster.security.sign_on.oauth import CodeFlow, Issued, ProviderApi, SignOnFailed
+from holdfast_cluster.security.sign_on.settings import Grant, read_settings
+from holdfast_cluster.security.tokens import Refusal, Tokens, TokensError
+from holdfast_proto import admin_pb2, admin_pb2_grpc
+from tests.cluster.admin.live_node import TOKENS, live_node
+from tests.cluster.security.fake_provider import AUDIENCE, fake_provider, write_sign_on
+from tests.cluster.security.tenants import http
+from tests.waiting import SECONDS_MAX, until
+
+ADA = "oidc:ada@example.com"
+
+
+@pytest.fixture
+def provider(monkeypatch):
+    monkeypatch.setattr(keys, "FETCH_INTERVAL_SECONDS_MIN", 0)
+    monkeypatch.setattr(keys, "REQUEST_SECONDS_MAX", SECONDS_MAX)
+    monkeypatch.setattr(provider_module, "RELOAD_INTERVAL_SECONDS", 0)
+    with fake_provider() as server:
+        yield server
+
+
+@pytest.fixture
+def file(provider, tmp_path):
+    return write_sign_on(tmp_path, provider.issuer)
+
+
+@asynccontextmanager
+async def accepting(file):
+    sign_on = open_provider(str(file))
+    await sign_on.start(file.parent)
+    try:
+        await sign_on.refresh_keys()
+        yield Tokens(None, sign_on)
+    finally:
+        sign_on.close()
+
+
+@pytest.fixture
+async def tokens(file):
+    async with accepting(file) as tokens:
+        yield tokens
+
+
+async def verdict(tokens, token, needed=Permission.READ, namespace=None):
+    """Return the caller's name, or the refusal."""
+    found = await tokens.admit_waiting(f"Bearer {token}", needed, namespace)
+    return found if isinstance(found, Refusal) else found.choose(namespace).name
+
+
+# ---------------------------------------------------------------- tokens and grants
+
+
+async def test_only_a_current_token_of_the_provider_for_this_audience_is_accepted(provider, tokens):
+    for changes, expected in [
+        ({}, ADA),
+        ({"aud": ["other", AUDIENCE], "iat": time.time() + 30, "exp": 10**30}, ADA),
+        ({"email_verified": False}, "oidc-sub:u1"),
+        ({"iss": provider.issuer + "/"}, Refusal.WRONG_ISSUER),
+        ({"iss": None}, Refusal.WRONG_ISSUER),
+        ({"aud": "holdfast"}, Refusal.WRONG_AUDIENCE),
+        ({"exp": time.time() - 1}, Refusal.EXPIRED),
+        ({"exp": 1}, Refusal.EXPIRED),
+        *(({name: None}, Refusal.INVALID) for name in ("aud", "exp", "sub")),
+        *(({"exp": value}, Refusal.INVALID) for value in ("soon", [], float("inf"), float("nan"))),
+        *(({"email": value}, Refusal.INVALID) for value in ("a\nb", "", 7, "a" * 300, "\ud800")),
+        ({"nbf": time.time() + 3000}, Refusal.INVALID),
+        ({"cnf": {"jkt": "a"}}, Refusal.INVALID),
+        ({"algorithm": "none", "key": ""}, Refusal.INVALID),
+        ({"algorithm": "HS256", "key": provider.published[0]["x"]}, Refusal.INVALID),
+        ({"key": ec.generate_private_key(ec.SECP256R1())}, Refusal.INVALID),
+        ({"padding": "a" * 20_000}, Refusal.UNKNOWN),
+    ]:
+        assert await verdict(tokens, provider.token("platform", **changes)) == expected, changes
+    for token in (
+        "",
+        "a.b.c",
+        "é.é.é",
+        "W10.W10.",
+        TOKENS["ada"],
+        tokens.sign_on.verify(provider.token("platform")).reference,
+    ):
+        assert await verdict(tokens, token) is Refusal.UNKNOWN
+
+
+async def test_only_strong_public_keys_sign_and_only_with_their_algorithm(provider, tokens):
+    strong, weak = (rsa.generate_private_key(65537, bits) for bits in (2048, 2040))
+    for key, algorithm, fields, is_accepted in [
+        (strong, "PS256", {}, True),
+        (strong, "PS256", {"alg": "RS256"}, False),
+        (strong, "RS256", {"use": "enc"}, False),
+        (ed25519.Ed25519PrivateKey.generate(), "EdDSA", {}, True),
+        (weak, "RS256", {}, False),
+    ]:
+        provider.rotate()
+        described = jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), True)
+        provider.published = [{"kty": "RSA"}, {"kty": []}, described | fields | {"kid": provider.key_id}]
+        with pytest.warns(jwt.InsecureKeyLengthWarning) if key is weak else nullcontext():
+            token = provider.token("platform", key=key, algorithm=algorithm)
+        assert (await verdict(tokens, token) == ADA) is is_accepted, (algorithm, fields)
+
+
+async def test_each_namespace_has_the_role_of_its_first_grant(provider, tokens):
+    token = provider.token("developers")
+    assert await verdict(tokens, token, Permission.OPERATE, "staging") == ADA
+    assert await verdict(tokens, token, Permission.READ, "production") == ADA
+    assert await verdict(tokens, token, Permission.OPERATE, "production") is Refusal.FORBIDDEN
+    assert await verdict(tokens, token) is Refusal.NO_NAMESPACE
+    with pytest.raises(ForbiddenNamespace):
+        await verdict(tokens, token, Permission.READ, "default")
+    assert await verdict(tokens, provider.token("developers", "platform"), Permission.OPERATE, "production") == ADA
+    assert await verdict(tokens, provider.token("platform-guests")) is Refusal.NO_GRANT
+
+
+@pytest.mark.parametrize(
+    ("wanted", "claims", "matches"),
+    [
+        ({"realm.roles": "a"}, {"realm": {"roles": ["a"]}}, True),
+        ({"https://example.com/roles": "a"}, {"https://example.com/roles": ["a"]}, True),
+        ({"scope": "a"}, {"scope": "b a"}, True),
+        ({"team": "a"}, {"team": "b a"}, False),
+        ({"team": "a", "staff": True}, {"team": "a"}, False),
+        ({"email": "a"}, {"email": "a"}, False),
+    ],
+)
+def test_a_grant_needs_all_of_its_claims(wanted, claims, matches):
+    assert Grant(wanted, "admin").matches(claims) is matches
+
+
+async def test_changed_grants_apply_to_known_tokens_and_to_sessions(provider, tokens, file):
+    token, text = provider.token("platform"), file.read_text()
+    reference = tokens.authenticate(f"Bearer {token}").reference
+    file.write_text(text + "[")
+    assert await verdict(tokens, token) == ADA
+    file.write_text(text.replace('"admin"', '"ingress"'))
+    assert await verdict(tokens, token) is Refusal.FORBIDDEN
+    assert tokens.resolve(reference).entry.role == "ingress"
+    file.write_text(text.replace("platform", "owners"))
+    assert tokens.resolve(reference) is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("127.0.0.1", "login.example.com", "https://"),
+        ('{ groups = "platform" }', "{}", "claims"),
+        ('"admin"', '"root"', "grant 1: role"),
+        ('["staging"]', "[]", "grant 2"),
+        ("namespaces", "namespace", "unknown field"),
+        ("name_claim", "client_secret_file", "client_secret_file"),
+        ("name_claim", "ca", "ca can't be loaded"),
+    ],
+)
+def test_a_file_with_a_mistake_is_refused(file, old, new, words):
+    file.write_text(file.read_text().replace(old, new))
+    with pytest.raises(TokensError, match=words):
+        open_provider(str(file))
+
+
+def test_the_missing_extra_is_named(file, monkeypatch):
+    monkeypatch.setitem(sys.modules, "jwt", None)
+    for module in (keys, provider_module):
+        monkeypatch.delitem(sys.modules, module.__name__)
+    with pytest.raises(TokensError, match=r"\[sign-on\]"):
+        open_provider(str(file))
+
+
+# ---------------------------------------------------------------- keys
+
+
+async def test_a_withdrawn_key_is_noticed_without_a_request(provider, file, monkeypatch):
+    monkeypatch.setattr(keys, "REFRESH_SECONDS", 0.01)
+    async with accepting(file) as tokens:
+        token = provider.token("platform")
+        assert await verdict(tokens, token) == ADA
+        provider.rotate()
+        await until(lambda: tokens.authenticate(f"Bearer {token}") is Refusal.UNKNOWN_KEY)
+
+
+async def test_known_keys_outlast_an_outage_and_a_restart(provider, tokens, file):
+    known = provider.token("platform")
+    provider.is_down = True
+    provider.rotate()
+    async with accepting(file) as restarted:
+        for each in (tokens, restarted):
+            assert await verdict(each, provider.token("platform")) is Refusal.KEYS_UNAVAILABLE
+            assert await verdict(each, known) == ADA
+    provider.is_down = False
+    assert await verdict(tokens, provider.token("platform")) == ADA
+
+
+async def test_requests_with_an_unknown_key_share_a_fetch_and_hold_up_no_others(provider, tokens, monkeypatch):
+    monkeypatch.setattr(keys, "WAITING_MAX", 20)
+    known = provider.token("platform")
+    provider.rotate()
+    provider.responds.clear()
+    provider.requests.clear()
+    waiting = asyncio.gather(*(verdict(tokens, provider.token("platform")) for _ in range(21)))
+    await until(lambda: provider.requests)
+    assert await verdict(tokens, known) == ADA
+    provider.responds.set()
+    assert await waiting == [ADA] * 20 + [Refusal.KEYS_UNAVAILABLE]
+    assert provider.requests.count("/keys") <= 2
+
+
+def test_discovery_must_confirm_the_issuer(provider):
+    provider.discovery["issuer"] += "/other"
+    with pytest.raises(SignOnFailed, match="issuer"):
+        ProviderApi(provider.issuer).discover()
+
+
+# ---------------------------------------------------------------- signing in
+
+
+async def test_a_response_counts_only_for_the_sign_in_that_asked_for_it(provider, tokens):
+    sign_on = tokens.sign_on
+    flow = CodeFlow(sign_on.settings.ui_client, "http://127.0.0.1/ui/callback", b"secret")
+    asked = dict(parse_qsl(await sign_on.start_sign_in(flow)))
+
+    async def finish(query=f"code=c&state={asked['state']}", more="", **changes):
+        id_token = provider.token(**{"aud": "holdfast", "nonce": asked["nonce"]} | changes)
+        provider.issued = {"id_token": id_token, "access_token": provider.token("platform")}
+        return await sign_on.finish_sign_in(flow, query + more, 2**32)
+
+    assert (await finish()).name == ADA
+    for wrong in ({"query": "code=c&state=é"}, {"query": "code=c"}, {"more": "&iss=a"}, {"nonce": "a"}, {"aud": "a"}):
+        with pytest.raises(SignOnFailed):
+            await finish(**wrong)
+
+
+def test_commands_renew_a_login_once_and_keep_it_during_an_outage(provider, file, tmp_path):
+    stored = LoginFile(tmp_path / "login.json")
+    stored.store(Login.of(read_settings(str(file)).cli_client, Issued(provider.token(exp=1), refresh_token="r")))
+    provider.issued = {"error": "invalid_grant"}
+    for is_down, exit_code in ((True, UNAVAILABLE), (False, FAILED)):
+        provider.is_down = is_down
+        with pytest.raises(CommandFailed) as failed:
+            stored.token()
+        assert failed.value.exit_code == exit_code
+    provider.issued, provider.requests = {"access_token": provider.token()}, []
+    with ThreadPoolExecutor(4) as threads:
+        assert set(threads.map(LoginFile.token, [stored] * 4)) == {provider.issued["access_token"]}
+    assert provider.requests.count("/token") == 1
+    assert stored.remove().refresh_token == "r"
+
+
+# ---------------------------------------------------------------- a node
+
+greeter = Service("greeter")
+
+
+@greeter.handler
+async def greet(ctx: Context) -> str:
+    return "hello"
+
+
+async def test_every_port_accepts_the_first_token_of_a_new_key(provider, file, tmp_path):
+    def fresh():
+        provider.rotate()
+        return provider.token("developers")
+
+    def ask(port, method, path, token, body=None, namespace="staging"):
+        return asyncio.to_thread(http, port, method, path, body, token, holdfast_namespace=namespace)
+
+    async with (
+        live_node(tmp_path, {"security.sign_on": str(file)}, has_app=False) as live,
+        Endpoint([greeter]).running("127.0.0.1:0") as app,
+        grpc.aio.insecure_channel(f"127.0.0.1:{live.node.grpc.port}") as channel,
+    ):
+        ingress, admin = live.node.http.port, live.node.admin.port
+        register = admin_pb2_grpc.AdminStub(channel).RegisterDeployment
+        request = admin_pb2.RegisterDeploymentRequest(address=f"127.0.0.1:{app}")
+        with pytest.raises(grpc.RpcError) as refused:
+            await register(
+                request, metadata=[("authorization", f"Bearer {fresh()}"), ("holdfast-namespace", "production")]
+            )
+        assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+        provider.rotate()
+        owner = f"Bearer {provider.token('platform')}"
+        await register(request, metadata=[("authorization", owner), ("holdfast-namespace", "staging")])
+        assert ADA in (await ask(admin, "GET", "/audit", fresh())).text
+        assert (await ask(admin, "GET", "/services", fresh(), namespace="production")).json == {"services": []}
+        assert (await ask(admin, "GET", "/services", TOKENS["ada"], namespace="default")).status == 200
+        assert (await ask(ingress, "POST", "/greeter/greet", fresh(), namespace="production")).status == 403
+        invocation = (await ask(ingress, "POST", "/greeter/greet/send", fresh())).json["invocationId"]
+
+        path = (await ask(ingress, "POST", f"/holdfast/invocation/{invocation}/stream-url", fresh())).json["path"]
+        assert (await asyncio.to_thread(http, ingress, "GET", path)).status == 200
+        file.write_text(file.read_text().replace('"operator"', '"read-only"'))
+        assert (await asyncio.to_thread(http, ingress, "GET", path)).status == 401
+        await live.poll("/audit", lambda found: "TokenChanged" in str(found) and "developers" in str(found))

@@ -22,7 +22,7 @@ from holdfast_cluster.admin.audit_table import AuditTable
 from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.security.denials import Denial
+from holdfast_cluster.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.security.tokens import TOKEN
 from holdfast_partition_processor.model.audit import CLUSTER, AuditOutcome
 from holdfast_proto import admin_pb2 as pb
@@ -108,6 +108,8 @@ class AuditLog:
     def denied(self, denial: Denial) -> None:
         """Record a request that its token did not allow. The sender of these limits their rate."""
         what = TOKEN.sub("hf_…", denial.what)[:VALUE_CHARACTERS_MAX]
+        if denial.caller is not UNIDENTIFIED:
+            logger.info("%s was denied %r: %r", denial.caller.name, what, denial.reason[:DETAIL_CHARACTERS_MAX])
         self._store(denial.caller, ACCESS_DENIED, what, AuditOutcome.REFUSED, denial.reason, denial.service)
 
     def event(self, operation: str, target: str, detail: str = "", service: str = "") -> None:

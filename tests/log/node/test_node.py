@@ -30,6 +30,7 @@ from holdfast_log import (
     WrongDirectory,
 )
 from holdfast_log.raft.raft_log import SafetyViolation
+from holdfast_log.runtime.files import read_file
 from holdfast_log.simulated_disk import SimulatedDisk, keep_some_sectors
 from tests.log.support import DIRECTORY, IDENTITY, WAIT_SECONDS, OpenNode, StallingDisk, crash, open_node, small_options
 from tests.waiting import until
@@ -166,6 +167,35 @@ async def test_delivered_entries_survive_power_cuts_at_any_time(seed: int) -> No
         for partition in (0, 1):
             seen[partition] = {entry.index: entry for entry in node.consumers[partition].entries}
         await cut_power(node, disk, rng)
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_retiring_segments_removes_trimmed_entries_and_loses_none_in_a_power_cut(seed: int) -> None:
+    disk, rng = SimulatedDisk(), random.Random(seed)
+    node = await open_node(disk, partitions=2)
+    for _ in range(30):
+        await node.append(0, b"erased")
+        await node.append(1, rng.randbytes(900))
+    trimmed = node.log.group(0).last_index
+    node.log.group(0).trim_now(trimmed)
+    await until(lambda: node.log.group(0).first_index > trimmed)
+    await until(node.log.retire_segments)
+    for _ in range(seed):
+        node.log.group(1).propose(rng.randbytes(900))
+        await asyncio.sleep(rng.random() / 1000)
+    seen = list(node.consumers[1].entries)
+    await cut_power(node, disk, rng)
+
+    node = await open_node(disk, partitions=2, applied=(trimmed, 0))
+    await until(node.log.retire_segments)
+    await until(node.log.poll_retirement)
+    await crash(node, disk)
+    journal = f"{DIRECTORY}/journal"
+    assert not any(b"erased" in read_file(disk, f"{journal}/{name}") for name in disk.list_directory(journal))
+    node = await open_node(disk, partitions=2, applied=(trimmed, 0))
+    await until(lambda: len(node.consumers[1].entries) >= len(seen))
+    assert node.consumers[1].entries[: len(seen)] == seen
+    await node.log.close()
 
 
 async def cut_power(node: OpenNode, disk: SimulatedDisk, rng: random.Random) -> None:

@@ -115,7 +115,7 @@ class _LeaderRequest(Request):
             self.answer.set_result(answer)
 
     def on_leader_overdue(self, maybe_accepted: bool) -> None:
-        if self._waits_for_majority or self.answer.done():
+        if self._waits_for_majority or self.answer.done() or self._router.awaits_first_leader(self.partition):
             return
         if lost := self._router.lost_majority(self.partition):
             self.answer.set_exception(NoLeader(self.partition, lost))

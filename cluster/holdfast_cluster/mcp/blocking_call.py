@@ -26,7 +26,6 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.mcp.clients import Client
 from holdfast_cluster.mcp.elicitations import Elicitations
 from holdfast_cluster.mcp.forms import Form
-from holdfast_cluster.mcp.questions import question_in
 from holdfast_cluster.mcp.tasks import (
     OUTAGE_SECONDS_MAX,
     RETRY_SECONDS,
@@ -37,7 +36,7 @@ from holdfast_cluster.mcp.tasks import (
     while_unavailable,
 )
 from holdfast_proto import ingress_pb2 as ingress
-from holdfast_proto.questions import Question
+from holdfast_proto.questions import Question, question_in
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 4.0
 """The interval between two reads of the state. It is shortest after a question appears, and then doubles."""

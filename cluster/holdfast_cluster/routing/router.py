@@ -32,6 +32,8 @@ RETRY_INTERVAL_SECONDS = 0.1
 """Interval at which parked requests are retried, in case a change of leader went unnoticed."""
 LEADERLESS_SECONDS_MAX = 5.0
 """Time without a leader after which clients are sent to another node: several times the duration of an election."""
+START_SECONDS = 30.0
+"""Time after its own start for which a node assumes that absent nodes are starting too."""
 
 
 class Peer(Protocol):
@@ -83,7 +85,8 @@ class Router(RequestHolder):
         """Whether this is a single-node cluster, in which no other node can lead."""
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
-        self._leaderless_since = [time.monotonic()] * partitions
+        self._started_at = time.monotonic()
+        self._leaderless_since = [self._started_at] * partitions
         self._overdue: set[int] = set()  # partitions that have had no leader for too long
         self._parked: list[dict[Request, bool]] = [{} for _ in range(partitions)]  # values: `maybe_accepted`
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -108,6 +111,11 @@ class Router(RequestHolder):
     def is_led(self, partition: int) -> bool:
         """Return whether the partition has a leader that this node can reach."""
         return self._leaders[partition] is not None
+
+    def awaits_first_leader(self, partition: int) -> bool:
+        """Return whether this node has just started, and has seen no leader of the partition yet."""
+        since = self._leaderless_since[partition]
+        return since == self._started_at and time.monotonic() - since < START_SECONDS
 
     def is_leader_overdue(self, partition: int) -> bool:
         """Return whether the partition has had no leader for so long that another node may serve clients better."""

@@ -5,7 +5,10 @@ import pytest
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.admin.jobs import parts, runner
 from holdfast_cluster.routing.admin_error import Unavailable
-from holdfast_partition_processor.model.release import REPEATING_JOBS_FORMAT
+from holdfast_partition_processor.model.command import SetLimitRule
+from holdfast_partition_processor.model.flow import Limit, LimitRule
+from holdfast_partition_processor.model.job import AddJobItems
+from holdfast_partition_processor.model.release import REPEATING_JOBS_FORMAT, required_format
 from tests.cluster.admin.live_node import live_node
 from tests.waiting import until
 
@@ -113,3 +116,8 @@ async def test_a_resumed_service_runs_its_calls_under_the_rule_that_it_had(live,
         assert await live.ok("POST", "/services/mail/resume", who="bob") == {"changed": changed}
     await live.until_completed(1)
     assert await live.sql(rules) == before
+
+
+def test_later_rounds_and_remembered_rules_do_not_reach_nodes_that_would_overlook_them():
+    pause = LimitRule(Limit(0), before_pause=LimitRule(Limit(2)))
+    assert required_format(AddJobItems("j", (), is_later_round=True)) == required_format(SetLimitRule("s", pause)) == 4

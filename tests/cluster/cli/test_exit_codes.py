@@ -50,6 +50,8 @@ CLIENT_COMMANDS = [
     ("services", "list"),
     ("services", "describe", "greeter"),
     ("services", "configure", "greeter"),
+    ("services", "pause", "greeter"),
+    ("services", "resume", "greeter"),
     ("services", "openapi"),
     ("deployments", "list"),
     ("deployments", "describe", "dp_1"),

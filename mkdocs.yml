@@ -48,9 +48,10 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Tutorials:
-      - Installation: installation.md
+      - 1. Steps and failures: tutorial.md
+      - 2. An order workflow: tutorial-workflow.md
       - Quickstart: quickstart.md
-      - A checkout: tutorial.md
+      - Installation: installation.md
       - Node.js: nodejs.md
       - Coming from other systems: coming-from.md
   - Guides:

@@ -654,13 +654,14 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def _serve_grpc(
         self, operation: Operation[RequestT, ResponseT], request: RequestT, context: grpc.aio.ServicerContext[Any, Any]
     ) -> ResponseT:
+        if namespace := grpc_caller().namespace:  # The client does not know it if its token has chosen it.
+            context.set_trailing_metadata(((NAMESPACE_HEADER, namespace),))
         try:
             return await self.execute(operation, request, grpc_caller())
         except AdminError as error:
             if isinstance(error, Forbidden) and operation.audit is Audit.NONE:
                 self.deny(Denial(grpc_caller(), f"Admin/{operation.name}", error.message))
-            namespace = grpc_caller().namespace  # A client needs it to compute ids, and its token may have chosen it.
-            await context.abort(error.status, error.message, ((NAMESPACE_HEADER, namespace),) if namespace else ())
+            await context.abort(error.status, error.message)
         except Exception:
             logger.exception("%s failed", operation.name)
             await context.abort(grpc.StatusCode.INTERNAL, f"{operation.name} failed; the node's log has the details")

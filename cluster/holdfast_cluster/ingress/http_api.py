@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from email.utils import formatdate
@@ -64,7 +65,7 @@ from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
-from holdfast_proto.namespaces import DEFAULT, local_name, qualify
+from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER, local_name, qualify
 from holdfast_proto.text import Unreadable, json_bytes
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -79,6 +80,7 @@ PREFLIGHT = (
 )
 ERROR_FROM_INVOCATION = JSON_TYPE + b"x-restate-error-source: invocation\r\n" + CORS
 ACCEPTED = JSON_TYPE + CORS
+_NAMESPACE_IN_QUERY = re.compile(b"[?&]%b=" % NAMESPACE_HEADER.encode())
 
 WANTS = {
     routes.FindMode.ATTACH: Want.RESULT,
@@ -206,6 +208,8 @@ class IngressHttp:
         route = routes.parse_route(
             request.method, request.target, lambda name: ingress.is_keyed(qualify(caller.namespace, name))
         )
+        if _NAMESPACE_IN_QUERY.search(request.target) and not isinstance(route, routes.ReadStream):
+            raise bad_request(f"send {NAMESPACE_HEADER} as a header; only the URL of a stream can have it")
         match route:
             case routes.CallRoute():
                 service = ingress.service_for(caller, route.service)

@@ -16,13 +16,14 @@ import grpc
 import grpc.aio
 
 from holdfast._client.channels import authorized, open_channel
-from holdfast._client.credentials import Credentials
+from holdfast._client.credentials import Credentials, named_namespace
 from holdfast._client.ingress import CHANNEL_OPTIONS, IngressConnection
 from holdfast_cluster.sources.feed import Blocker
 from holdfast_cluster.sources.kafka.subscription import Plan, Subscription, subscription_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2
 from holdfast_proto.admin_pb2_grpc import AdminStub
+from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE
 from holdfast_proto.text import Unreadable
 
 logger = logging.getLogger(__name__)
@@ -55,17 +56,26 @@ class ClusterClient:
         return self._connections[-1]
 
     async def is_keyed(self, service: str, blocker: Blocker) -> bool:
-        """Return whether the service's handlers need a key, waiting until the service is registered."""
+        """Return whether the service's handlers need a key, waiting until the service is registered.
+
+        It also waits if only the token has chosen a namespace, since the reader would join the default one's group.
+        """
         has_failed = False
         while True:
             try:
-                found = await self._call_admin("GetService", pb.GetServiceRequest(name=service))
-                if has_failed:  # Otherwise the blocker has a different cause, which may persist.
-                    blocker.clear()
-                return bool(found.manifest.type != endpoint_pb2.SERVICE)
+                call = self._admin.GetService(pb.GetServiceRequest(name=service), timeout=REQUEST_SECONDS_MAX)
+                found = await call
+                namespace = (await call.trailing_metadata()).get(NAMESPACE_HEADER)
+                if namespace in (None, named_namespace(self._credentials)):
+                    if has_failed:  # Otherwise the blocker has a different cause, which may persist.
+                        blocker.clear()
+                    return bool(found.manifest.type != endpoint_pb2.SERVICE)
+                blocker.set(
+                    f"the names of consumer groups depend on the namespace: set {NAMESPACE_VARIABLE}={namespace}"
+                )
             except grpc.aio.AioRpcError as error:
                 blocker.set(f"{self.address}: {error.details()}")
-                has_failed = True
+            has_failed = True
             await asyncio.sleep(RETRY_SECONDS)
 
     async def plan(self) -> Plan:

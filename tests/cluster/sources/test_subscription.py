@@ -98,3 +98,9 @@ def test_secrets_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> N
 def test_an_overlong_source_is_refused_before_it_is_decoded() -> None:
     with pytest.raises(Unreadable, match="the limit is 2,048"):
         subscription_of("", "kafka://main/" + "%41" * 1_000, "service://shop/place", {})
+
+
+def test_each_namespace_reads_a_file_with_its_own_consumer_group():
+    text = '[[subscriptions]]\nsource = "kafka://main/orders"\nsink = "service://shop/buy"'
+    groups = [read_plan(text, name).subscriptions[0].options["group.id"] for name in ("", "staging")]
+    assert groups == ["holdfast-orders-shop-buy", "holdfast-orders-shop-buy.staging"]

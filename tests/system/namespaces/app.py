@@ -1,5 +1,6 @@
 """The app that runs unchanged in each namespace. Only `WHERE` tells the tests which process has answered."""
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from holdfast import (
     VirtualObject,
     Workflow,
     WorkflowContext,
+    asgi,
     serve,
 )
 
@@ -67,6 +69,11 @@ async def run(ctx: WorkflowContext) -> list[str]:
 @tools.handler
 async def where(ctx: Context) -> list[str]:
     return [WHERE, str(ctx.uuid())]
+
+
+@tools.handler
+async def busy(ctx: Context) -> None:
+    await ctx.run(asyncio.sleep, 0.05)
 
 
 @tools.handler(limit=Limit(1, "gate:{input}"))
@@ -135,6 +142,11 @@ async def relay(ctx: Context, service: str, handler: str, key: str | None, optio
 
 
 SERVICES = [account, order, tools]
+
+
+def over_http() -> Any:
+    return asgi.app(SERVICES)
+
 
 if __name__ == "__main__":
     serve(SERVICES)

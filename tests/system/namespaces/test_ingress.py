@@ -90,6 +90,10 @@ def test_responses_have_local_names_and_ids(teams: dict[str, Team]) -> None:
         assert team.ingress("POST", "/holdfast/attach", named).json[0] == name
 
 
+def test_a_namespace_in_the_query_of_a_call_is_refused(teams: dict[str, Team]) -> None:
+    assert teams["default"].ingress("POST", "/tools/where?holdfast-namespace=staging", role="root").status == 400
+
+
 def test_a_signed_url_needs_no_header(teams: dict[str, Team]) -> None:
     team = teams["staging"]
     route = f"/holdfast/invocation/{team.ended_order.id}/stream-url"

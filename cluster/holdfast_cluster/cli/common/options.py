@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import click
 
 from holdfast_cluster.cli.common.durations import DurationType
-from holdfast_proto.namespaces import NAMESPACE_VARIABLE, BadNamespace, parse_namespace
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_proto.namespaces import DEFAULT_NAME, NAMESPACE_VARIABLE, BadNamespace, parse_namespace
+from holdfast_proto.text import strip_input
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -178,3 +180,11 @@ def node_settings(function: F) -> F:
     for option in reversed(options):
         function = option(function)
     return function
+
+
+def environment_namespace(environment: Mapping[str, str]) -> str:
+    """Return the namespace that an environment names, or else the default one."""
+    try:
+        return parse_namespace(strip_input(environment.get(NAMESPACE_VARIABLE, "")) or DEFAULT_NAME)
+    except BadNamespace as error:
+        raise CommandFailed(str(error), USAGE) from None

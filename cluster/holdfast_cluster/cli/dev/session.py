@@ -24,6 +24,7 @@ from pathlib import Path
 
 from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
+from holdfast_cluster.cli.common.options import environment_namespace
 from holdfast_cluster.cli.common.output import advice, one_line, printable
 from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, user_code_location
 from holdfast_cluster.cli.dev.app_process import LISTEN_SECONDS_MAX, AppProcess, AppTarget
@@ -38,6 +39,7 @@ from holdfast_partition_processor.model.command import AttemptFailed, Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import NAMESPACE_HEADER, local_text
 
 RESTART_DELAY_SECONDS_MIN = 0.5
 RESTART_DELAY_SECONDS_MAX = 10.0
@@ -83,10 +85,14 @@ class DevSession:
         self._node = node
         self._target = target
         self._socket_path = socket_path
+        self._namespace = environment_namespace(os.environ)
+        """The one that the app's clients will name."""
         grpc_port = node.grpc.port
         self._address = "" if grpc_port == GRPC_PORT else f"127.0.0.1:{grpc_port}"
         """The --address that suggested commands need; empty if the node listens on the default port."""
-        self._report: Callable[[str], None] = lambda text: report(advice(text, self._address))
+        self._report: Callable[[str], None] = lambda text: report(
+            advice(local_text(self._namespace, text), self._address)
+        )
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._app: AppProcess | None = None
         self._registered = False
@@ -167,7 +173,7 @@ class DevSession:
             return
         try:
             address = self._target.address(self._socket_path)
-            done = await self._node.deployment_admin.register(address, force=True)
+            done = await self._node.deployment_admin.register(address, force=True, namespace=self._namespace)
         except AdminError as error:
             if app is self._app and not app.ended:
                 self._report(f"{self._target.text} can't be registered: {error.message}")
@@ -237,8 +243,9 @@ class DevSession:
         sample = sample_call(deployment.services)
         if sample is not None:
             address_option = f" --address {self._address}" if self._address else ""
+            header = f" -H '{NAMESPACE_HEADER}: {self._namespace}'" if self._namespace else ""
             body = f" '{sample[1]}'" if sample[1] else ""
-            self._report(f"try   {curl_line(self._node.http.port, *sample)}")
+            self._report(f"try   {curl_line(self._node.http.port, *sample)}{header}")
             self._report(f"or    holdfast call {sample[0]}{body}{address_option}")
 
 

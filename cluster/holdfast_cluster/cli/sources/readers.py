@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import click
 
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.cli.common.options import connection_options, credential_environment
+from holdfast_cluster.cli.common.options import connection_options, credential_environment, environment_namespace
 from holdfast_proto.installation import install_hint
 from holdfast_proto.text import Unreadable, file_path, host_port, read
 
@@ -90,7 +90,7 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     plan = Plan({}, ())
     if config_file is not None:
         try:
-            plan = read_plan(read(file_path(config_file)))
+            plan = read_plan(read(file_path(config_file)), environment_namespace(credential_environment()))
         except OSError as error:
             raise CommandFailed(f"{config_file} can't be read: {error.strerror}", USAGE) from None
         except Unreadable as error:

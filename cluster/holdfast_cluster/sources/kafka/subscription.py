@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import msgspec
 
 from holdfast_cluster.config.loading import parse_toml
+from holdfast_proto.namespaces import DEFAULT
 from holdfast_proto.text import Unreadable, strip_input
 
 REFUSED = "holdfast.refused"
@@ -76,7 +77,7 @@ class Plan(msgspec.Struct, frozen=True):
     subscriptions: tuple[Subscription, ...]
 
 
-def read_plan(document: str) -> Plan:
+def read_plan(document: str, namespace: str = DEFAULT) -> Plan:
     """Parse a TOML file with [clusters.NAME] and [[subscriptions]]. Raise `Unreadable` if it is invalid."""
     tables = parse_toml(document)
     _check_names(tables, ("clusters", "subscriptions"), "the file")
@@ -90,7 +91,7 @@ def read_plan(document: str) -> Plan:
         where = f"subscription {number}"
         _check_names(item, ("source", "sink", "options"), where)
         try:
-            found.append(subscription_of("", item.get("source"), item.get("sink"), item.get("options", {})))
+            found.append(subscription_of("", item.get("source"), item.get("sink"), item.get("options", {}), namespace))
         except Unreadable as error:
             raise Unreadable(f"{where}: {error}") from None
     groups = [(item.cluster, item.topic, item.options[GROUP]) for item in found]
@@ -100,16 +101,19 @@ def read_plan(document: str) -> Plan:
     return Plan({name: cluster_of(name, properties) for name, properties in clusters.items()}, tuple(found))
 
 
-def subscription_of(id: str, source: object, sink: object, options: object) -> Subscription:
+def subscription_of(id: str, source: object, sink: object, options: object, namespace: str = DEFAULT) -> Subscription:
     """Parse a subscription, or raise `Unreadable`.
 
     ``id`` is empty for a subscription from a file, whose default group is derived from topic and sink to be stable.
+    Each namespace has its own, because the members of one group would each get only some of the records.
     """
     cluster, topic = _split_uri("source", source, "kafka", "kafka://CLUSTER/TOPIC")
     handler = _parse_handler("sink", sink)
     given = properties_of(options)
     refused = given.pop(REFUSED, WAIT)
-    given.setdefault(GROUP, id or f"holdfast-{topic}-{handler.service}-{handler.name}")
+    given.setdefault(
+        GROUP, id or f"holdfast-{topic}-{handler.service}-{handler.name}" + (namespace and f".{namespace}")
+    )
     for name in _RESERVED:
         if name in given:
             raise Unreadable(f"{name} can't be set: offsets are committed when their records are durable")

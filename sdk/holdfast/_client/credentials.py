@@ -58,7 +58,7 @@ class Credentials:
         given = os.environ if environment is None else environment
         ca = given.get("HOLDFAST_CA") or None
         token, path = given.get("HOLDFAST_TOKEN"), given.get("HOLDFAST_TOKEN_FILE")
-        namespace = namespace_in(given)
+        namespace = _namespace_in(given)
         if token or not path:
             return in_namespace(cls(ca, text.secret(token) if token else None), namespace)
         file = _TokenFile(text.file_path(path))
@@ -71,8 +71,9 @@ class Credentials:
         return self.token if self._file is None else self._file.token()
 
 
-def namespace_in(environment: Mapping[str, str]) -> str | None:
-    return text.strip_input(environment.get(NAMESPACE_VARIABLE, "")) or None
+def _namespace_in(environment: Mapping[str, str]) -> str | None:
+    """An empty variable is not taken for absent: a template that lacks its value must not reach the default one."""
+    return environment.get(NAMESPACE_VARIABLE)
 
 
 def in_namespace(credentials: Credentials, name: str | None) -> Credentials:
@@ -92,7 +93,7 @@ def named_namespace(credentials: Credentials) -> str | None:
 def with_defaults(credentials: Credentials | None, namespace: str | None = None) -> Credentials:
     """Take from the environment what a user has not given. Raises OSError, Unreadable and BadNamespace."""
     credentials = in_namespace(credentials or Credentials.from_environment(), namespace)
-    return in_namespace(credentials, namespace_in(os.environ)) if named_namespace(credentials) is None else credentials
+    return in_namespace(credentials, _namespace_in(os.environ)) if named_namespace(credentials) is None else credentials
 
 
 def metadata_of(credentials: Credentials) -> tuple[tuple[str, str], ...]:

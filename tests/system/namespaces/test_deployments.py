@@ -105,7 +105,7 @@ def test_the_previous_release_runs_nothing_for_a_namespace(
 
 def test_a_schedule_in_code_runs_under_its_local_name(teams: dict[str, Team]) -> None:
     team = teams["staging"]
-    team.node.done("schedules", "run", "tools/nightly", "--namespace", "staging")
+    team.node.done("schedules", "run-now", "tools/nightly", "--namespace", "staging")
     run, *_ = eventually(lambda: list(team.client.invocations(service="tools", handler="nightly")), "it has started")
     assert team.client.attach(run.id) == "tools/nightly"
 

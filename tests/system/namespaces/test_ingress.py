@@ -11,7 +11,7 @@ from uuid import uuid4
 import grpc
 import pytest
 
-from holdfast import Credentials, IngressError, SyncClient
+from holdfast import Credentials, DefinitionError, Endpoint, IngressError, SyncClient
 from holdfast.discovery import manifest
 from holdfast_cluster.ingress import routes
 from holdfast_proto import endpoint_pb2, worker_pb2, workers
@@ -217,8 +217,11 @@ def test_a_client_chooses_among_the_namespaces_of_its_token(
     with pytest.raises(IngressError) as refused:
         where("ingress")
     assert refused.value.code == 403
+    monkeypatch.setenv("HOLDFAST_NAMESPACE", "")
     with pytest.raises(ValueError, match="namespace '' is invalid"):
-        where("root", "")
+        where("root")
+    with pytest.raises(DefinitionError, match="namespace '' is invalid"):
+        Endpoint(app.SERVICES, namespace="staging")
 
 
 def test_a_client_finds_a_run_by_its_key_in_the_namespace_of_its_token(teams: dict[str, Team]) -> None:

@@ -11,7 +11,6 @@ import click
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_proto.namespaces import DEFAULT_NAME, NAMESPACE_VARIABLE, BadNamespace, parse_namespace
-from holdfast_proto.text import strip_input
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -185,6 +184,6 @@ def node_settings(function: F) -> F:
 def environment_namespace(environment: Mapping[str, str]) -> str:
     """Return the namespace that an environment names, or else the default one."""
     try:
-        return parse_namespace(strip_input(environment.get(NAMESPACE_VARIABLE, "")) or DEFAULT_NAME)
+        return parse_namespace(environment.get(NAMESPACE_VARIABLE, DEFAULT_NAME))
     except BadNamespace as error:
         raise CommandFailed(str(error), USAGE) from None

@@ -24,10 +24,9 @@ from holdfast_cluster.admin.invocations.journal_view import type_name
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.http.stream import REFUSED
 from holdfast_partition_processor.machine.journal.notification import is_completion, name_of_signal
+from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.model.command import Failure, HandlerType, ServiceType
-from holdfast_partition_processor.model.ids import idempotent_id, workflow_id
 from holdfast_partition_processor.model.invocation import Waiting
-from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
@@ -261,22 +260,18 @@ def _target(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalo
     return {"Workflow" if found.service.type is ServiceType.WORKFLOW else "VirtualObject": about}
 
 
-def _attached(message: pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage) -> Fields:
+def _attached(
+    message: pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage, namespace: str
+) -> Fields:
+    found = attached_id("AttachInvocation", message, namespace)
     match message.WhichOneof("target"):
         case "workflow_target":
             workflow = message.workflow_target
-            found = workflow_id(workflow.workflow_name, within(workflow.scope, workflow.workflow_key))
             target: Fields = {"Workflow": {"service_name": workflow.workflow_name, "key": workflow.workflow_key,
                                            "partition_key": _key(found), "scope": workflow.scope or None}}  # fmt: skip
         case "idempotent_request_target":
             request = message.idempotent_request_target
             key = request.service_key if request.HasField("service_key") else None
-            found = idempotent_id(
-                request.service_name,
-                None if key is None else within(request.scope, key),
-                request.handler_name,
-                within(request.scope, request.idempotency_key),
-            )
             target = {"IdempotentRequest": {
                 "service_name": request.service_name, "service_key": key, "service_handler": request.handler_name,
                 "idempotency_key": request.idempotency_key, "scope": request.scope or None,

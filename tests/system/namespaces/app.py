@@ -100,7 +100,7 @@ async def pair(ctx: Context, items: list[str]) -> list[list[str]]:
 
 @tools.handler
 async def nightly(ctx: Context) -> str:
-    return ctx.headers["x-holdfast-schedule"]
+    return ctx.headers["holdfast-schedule"]
 
 
 tools.schedule(nightly, "0 0 29 2 *")

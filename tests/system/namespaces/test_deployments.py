@@ -72,7 +72,7 @@ def test_dialled_apps_keep_their_namespaces_through_repartitioning(stack: ExitSt
     node.process.stop()
     node.done("cluster", "recover", "--data-dir", f"{tmp_path}/new/data", f"{tmp_path}/data", "--partitions=4", "--yes")
     node = node_in(stack, tmp_path / "new", "--set", "node.partitions=4")
-    node.done("cluster", "resume", "--yes")
+    node.done("cluster", "resume")
 
     for cents, (team, order) in enumerate(zip(teams_at(node), orders, strict=True), 1):
         assert (team.client.call(app.add["ada"], 0), team.finish(order)) == (cents, UNTOUCHED)
@@ -107,7 +107,7 @@ def test_a_schedule_in_code_runs_under_its_local_name(teams: dict[str, Team]) ->
     team = teams["staging"]
     team.node.done("schedules", "run-now", "tools/nightly", "--namespace", "staging")
     run, *_ = eventually(lambda: list(team.client.invocations(service="tools", handler="nightly")), "it has started")
-    assert team.client.attach(run.id) == "tools/nightly"
+    assert team.client.attach(run.id, timeout=30) == "tools/nightly"
 
 
 async def test_a_kafka_reader_joins_no_group_until_it_knows_its_namespace(

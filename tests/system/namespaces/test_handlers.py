@@ -79,6 +79,15 @@ def test_subscribers_and_failure_handlers_run_in_their_namespace(teams: dict[str
     assert [team.client.call(app.add[key], 0) for team in teams.values()] == [17, 0, 0]
 
 
+def test_a_wait_for_a_run_by_its_key_is_explained(teams: dict[str, Team]) -> None:
+    team = teams["staging"]
+    order = team.start_order()
+    waiter = team.client.send(app.attempt, "attach by key", asdict(order) | {"ended_key": order.key})
+    why = "invocations", "why", waiter.id, "--namespace", "staging", "--json"
+    eventually(lambda: order.id in team.node.done(*why), "the explanation leads to the run")
+    assert team.finish(order) == waiter.result()
+
+
 def test_a_batch_has_the_items_of_one_namespace(teams: dict[str, Team]) -> None:
     sent = [(name, team.client.send(app.pair, name)) for _ in range(2) for name, team in teams.items()]
     assert all(handle.result() == [name, name] for name, handle in sent)

@@ -62,7 +62,7 @@ def lite_json(
         message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return None
-    fields: Fields = fields_of(message)
+    fields: Fields = _attached(message, namespace) if fields_of is _attached else fields_of(message)
     if isinstance(message, _CALLS):
         fields = {"invocation_id": callee(), "invocation_target": _target(message, catalog, namespace), **fields}
     name = _name(message)
@@ -89,7 +89,7 @@ def full_json(
         message: Any = COMMAND_MESSAGES[code].FromString(body)
     except DecodeError:
         return None
-    fields: Fields = fields_of(message)
+    fields: Fields = _attached(message, namespace) if fields_of is _attached else fields_of(message)
     if "result" in fields:
         fields["result"] = _full_result(message)
     if isinstance(message, _CALLS):
@@ -261,7 +261,7 @@ def _target(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, catalo
 
 
 def _attached(
-    message: pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage, namespace: str
+    message: pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage, namespace: str = DEFAULT
 ) -> Fields:
     found = attached_id("AttachInvocation", message, namespace)
     match message.WhichOneof("target"):

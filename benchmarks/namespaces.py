@@ -65,6 +65,7 @@ async def measure(port: int, options: argparse.Namespace) -> dict[str, float]:
         "median_beside_flood_ms": beside[len(beside) // 2],
         "p99_alone_ms": p99_alone,
         "p99_beside_flood_ms": p99_beside,
+        "longest_beside_flood_ms": beside[-1],
         "p99_increase_ms": p99_beside - p99_alone,
     }
 

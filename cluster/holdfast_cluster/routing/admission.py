@@ -41,6 +41,11 @@ CYCLE_SECONDS = 0.03
 """The budget shrinks if requests were held for more CPU time than this before a batch, and grows otherwise. Elapsed
 time would also shrink it for a slow disk or a busy machine, where small batches make matters worse.
 """
+SHARED_CYCLE_SECONDS = 0.01
+SHARED_FOR_SECONDS = 10.0
+"""The cycle is this short for this long after several namespaces had requests in one batch. A call waits for about one
+cycle at each of its commits, so the flood gives up some throughput for the latency of its neighbours.
+"""
 POLL_INTERVAL_SECONDS = 0.001
 LOG_WAIT_SECONDS_MAX = 0.2
 """Longest wait for the log between two batches, so that a partition without a quorum does not stop the others."""
@@ -123,6 +128,7 @@ class Admission:
         self._budget = BUDGET_MAX
         self._remaining = BUDGET_MAX  # It is 0 while requests are held.
         self._cpu_seconds = 0.0  # The thread's CPU time at the latest batch, or when requests started to be held.
+        self._shared_until = 0.0  # The loop's time until which SHARED_CYCLE_SECONDS applies.
         self._released_at = 0.0  # The loop's time at the latest batch.
         self._applied_at_release: set[tuple[PartitionProcessor, int]] = set()
         """The partitions of the latest batch, each with its applied index at that time."""
@@ -193,8 +199,11 @@ class Admission:
             loop.call_later(POLL_INTERVAL_SECONDS, self._release_when_ready)
             return
         cpu_seconds = time.thread_time()
-        if (used := cpu_seconds - self._cpu_seconds) > CYCLE_SECONDS:
-            self._budget = max(BUDGET_MIN, int(self._budget * CYCLE_SECONDS / used))
+        if len(self._turns) > 1:
+            self._shared_until = loop.time() + SHARED_FOR_SECONDS
+        cycle_seconds = SHARED_CYCLE_SECONDS if loop.time() < self._shared_until else CYCLE_SECONDS
+        if (used := cpu_seconds - self._cpu_seconds) > cycle_seconds:
+            self._budget = max(BUDGET_MIN, int(self._budget * cycle_seconds / used))
         else:
             self._budget = min(BUDGET_MAX, self._budget + BUDGET_STEP)
         self._cpu_seconds, self._released_at = cpu_seconds, loop.time()

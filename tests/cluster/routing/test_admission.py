@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -116,3 +117,15 @@ async def test_a_namespace_gets_half_of_the_budget_however_many_services_the_oth
     await bench.drain()
     assert bench.admitted[BUDGET_MAX : BUDGET_MAX + 100] == ["flood", "quiet"] * 50
     assert len(bench.admitted) == 1_050
+
+
+@pytest.mark.parametrize(("namespace", "batch"), [("", BUDGET_MAX), ("staging", BUDGET_MAX // 2)])
+async def test_batches_are_shorter_while_namespaces_compete(namespace: str, batch: int, monkeypatch) -> None:
+    clock = SimpleNamespace(thread_time=itertools.count(0, 0.02).__next__)
+    monkeypatch.setattr("holdfast_cluster.routing.admission.time", clock)
+    bench = Bench()
+    bench.offer("flood", count=4 * BUDGET_MAX)
+    bench.offer("quiet", qualify(namespace, "shop"))
+    await asyncio.sleep(0)
+    assert len(bench.admitted) == BUDGET_MAX + batch
+    await bench.drain()

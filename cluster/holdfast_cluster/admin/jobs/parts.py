@@ -290,9 +290,8 @@ def _pending(
 
 def _is_within(job: Job, partition: int, row: Invocation) -> bool:
     """Return whether the invocation existed when the job was created, and the creator's token covers its service."""
-    return row.created_ms <= job.cutoffs_ms[partition] and Caller(
-        services=job.services, namespace=job.namespace
-    ).covers(row.target.service)
+    creator = Caller(services=job.services, namespace=job.namespace)
+    return row.created_ms <= job.cutoffs_ms[partition] and creator.covers(row.target.service)
 
 
 def _has_item(processor: PartitionProcessor, job: Job, row: Invocation) -> bool:

@@ -15,6 +15,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.logins import Login, LoginFile
+from holdfast_cluster.config.loading import load
+from holdfast_cluster.node.log_server import LogServer
 from holdfast_cluster.security.caller import ForbiddenNamespace
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_provider
@@ -310,3 +312,21 @@ async def test_every_port_accepts_the_first_token_of_a_new_key(provider, file, t
         file.write_text(file.read_text().replace('"operator"', '"read-only"'))
         assert (await asyncio.to_thread(http, ingress, "GET", path)).status == 401
         await live.poll("/audit", lambda found: "TokenChanged" in str(found) and "developers" in str(found))
+
+
+async def test_a_log_node_without_a_token_file_or_an_audience_requires_id_tokens(provider, file, tmp_path):
+    text = file.read_text().replace("audience =", "# audience =")
+    file.write_text(text, encoding="utf-8-sig", newline="\r\n")  # as Windows saves it
+    settings = {"node.role": "log", "node.data_dir": str(tmp_path / "data"), "listen.port_base": 0}
+    server = await LogServer.start(
+        load(None, {}, settings | {"log.segment_size": "1MiB", "security.sign_on": str(file)})
+    )
+    try:
+        for token, status in (
+            (provider.token("platform", aud="holdfast"), 200),
+            (provider.token("platform"), 401),
+            (None, 401),
+        ):
+            assert (await asyncio.to_thread(http, server.admin.port, "GET", "/metrics", None, token)).status == status
+    finally:
+        await server.stop()

@@ -10,8 +10,8 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from itertools import chain, pairwise
-from typing import Any, is_typeddict
+from itertools import pairwise
+from typing import Any
 
 import click
 
@@ -132,29 +132,43 @@ def api_page() -> str:
         NOTE,
         "The [programming model](programming-model.md) explains what belongs together; here is each name by itself.\n",
     ]
+    documented = {name for module in API_MODULES for name in _names(module)}
     for module in map(importlib.import_module, API_MODULES):
         parts.append(f"## {module.__name__}\n")
-        names = getattr(module, "__all__", None) or _own_names(module.__name__)
-        items = {name: getattr(module, name) for name in names}
-        entries = [_entry(name, items[name]) for name in sorted(names, key=str.lower)]
-        options = [each for each in _options("".join(map("".join, entries))) if each.__name__ not in items]
-        parts += chain(*entries, *(_entry(each.__name__, each) for each in options))
+        items = [(name, getattr(module, name)) for name in sorted(_names(module.__name__), key=str.lower)]
+        for name, item in items:  # The list grows by the classes that its entries need.
+            entry = _entry(name, item)
+            parts += entry
+            for needed in sorted(_needed_names("".join(entry)) - documented):
+                if found := _class_named(needed, item):
+                    documented.add(needed)
+                    if found in getattr(item, "__mro__", ()):  # Its members were just listed.
+                        parts += [f"### {needed}\n", _markdown(inspect.getdoc(found) or "")]
+                    else:
+                        items.append((needed, found))
     return "\n".join(parts)
 
 
-def _options(text: str) -> list[type]:
-    """Return the TypedDicts that these signatures use for ``**options``. They are not exported, but users need their
-    fields.
+def _names(module: str) -> list[str]:
+    return getattr(importlib.import_module(module), "__all__", None) or _own_names(module)
+
+
+def _needed_names(text: str) -> set[str]:
+    """Return the types that signatures return or use for ``**options``. Users need them even if they are not exported.
+
+    The types of decorators only serve type checkers.
     """
-    named = set(re.findall(r"\*\*options: Unpack\[(\w+)\]", text))
-    places = [module for name, module in sorted(sys.modules.items()) if name.split(".")[0] == holdfast.__name__]
-    found = {item for module in places for item in vars(module).values() if _is_typeddict(item)}
-    return sorted((item for item in found if item.__name__ in named), key=lambda item: item.__name__)
+    annotations = re.findall(r"(?:\*\*\w+: Unpack\[\w+|\) -> .*)", text)
+    return {name for name in re.findall(r"\b[A-Z]\w+", " ".join(annotations)) if not name.endswith("Decorator")}
 
 
-def _is_typeddict(item: object) -> bool:
-    """Check the real type first, because ``isinstance`` would evaluate a lazy object such as Django's settings."""
-    return issubclass(type(item), type) and is_typeddict(item)
+def _class_named(name: str, user: object) -> type | None:
+    """Return the SDK's class that ``name`` means in the module of ``user`` or of one of its bases."""
+    for owner in getattr(user, "__mro__", (user,)):
+        found = vars(sys.modules[_module_of(owner)]).get(name)
+        if isinstance(found, type) and found.__module__.startswith("holdfast."):
+            return found
+    return None
 
 
 def _own_names(module: str) -> list[str]:
@@ -169,8 +183,22 @@ def _entry(name: str, item: object) -> list[str]:
         return [f"### {name}\n", *_class(definitions[0], _tree(_module_of(item)), _hidden_bases(item))]
     functions = [node for node in definitions if isinstance(node, ast.FunctionDef)]
     if not functions:
-        return [f"### {name}\n", f"Another name of `{getattr(item, '__name__', name)}`.\n"]
+        return [f"### {name}\n", *_alias(name)]
     return [f"### {name}\n", *_functions(functions)]
+
+
+def _alias(name: str) -> list[str]:
+    """Return the assignment that defines ``name`` in the SDK, and its docstring."""
+    modules = [each for each in sorted(sys.modules) if each.startswith("holdfast.") and name in vars(sys.modules[each])]
+    for module in modules:
+        for pair in pairwise(_tree(module).body):
+            match pair:
+                case (
+                    ast.Assign([ast.Name(target)], value) | ast.AnnAssign(ast.Name(target), _, ast.expr() as value),
+                    ast.Expr(ast.Constant(str(text))),
+                ) if target == name:
+                    return [f"```py\n{name} = {ast.unparse(value)}\n```\n", _markdown(inspect.cleandoc(text))]
+    raise LookupError(f"{name} is exported, but is no class, function or assignment with a docstring")
 
 
 def _module_of(item: object) -> str:

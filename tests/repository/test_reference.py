@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 
 import pytest
@@ -18,3 +19,13 @@ def test_the_reference_is_up_to_date(name: str, page: Callable[[], str]) -> None
         document.write_text(page())
         return
     assert document.read_text() == page(), "run this test with HOLDFAST_WRITE_DOCS=1 and look at the difference"
+
+
+def test_the_api_reference_describes_each_type_once() -> None:
+    page = api_page()
+    entries = [entry.strip() for entry in re.split(r"^##+ ", page, flags=re.MULTILINE)]
+    assert len(entries) == len(set(entries))
+    by_name = {entry.partition("\n")[0]: entry for entry in entries}
+    assert {"InvocationHandle", "FoundInvocation", "Step", *re.findall(r"Unpack\[(\w+)\]", page)} <= by_name.keys()
+    assert "AgentItem = Text | ToolStarted" in by_name["AgentItem"]
+    assert "StepLimit = Limit" in by_name["StepLimit"]

@@ -11,6 +11,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from examples.demo import processes
+from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto.version import VERSION
 from tests.installation.environments import (
     SDK_REQUIREMENTS,
@@ -107,7 +108,7 @@ def test_the_sdk_has_four_dependencies_with_the_ranges_of_the_server(wheels):
 
 
 def test_a_workflow_runs_when_installed_from_wheels(server, sdk, tmp_path):
-    assert server.command("--version").stdout == f"holdfast {VERSION}\n"
+    assert server.command("--version").stdout == f"holdfast {VERSION} (data format {FORMAT_VERSION})\n"
     assert not sdk.holdfast.exists()
     assert_workflow_runs(server, sdk, tmp_path)
 

@@ -138,10 +138,25 @@ class LazyCommands(click.Group):
         return super().resolve_command(ctx, args)
 
 
+def _print_version(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+    if is_given and not ctx.resilient_parsing:
+        from holdfast_partition_processor.model.command import FORMAT_VERSION
+
+        click.echo(f"holdfast {VERSION} (data format {FORMAT_VERSION})")
+        ctx.exit()
+
+
 @click.group(
     cls=LazyCommands, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
 )
-@click.version_option(VERSION, prog_name="holdfast", message="%(prog)s %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and the data format, and exit.",
+)
 def cli() -> None:
     """Durable execution for ordinary Python functions.
 

@@ -15,6 +15,8 @@ from click.testing import CliRunner
 
 from holdfast_cluster.cli.main import COMMANDS, cli
 from holdfast_cluster.cli.node import token as token_module
+from holdfast_partition_processor.model.command import FORMAT_VERSION
+from holdfast_proto.version import VERSION
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
@@ -220,7 +222,7 @@ def test_misspelt_commands_are_code_2_with_a_suggestion(
 
 
 def test_help_and_version_need_no_node() -> None:
-    assert script("", "--version").stdout.startswith("holdfast 0.")
+    assert script("", "--version").stdout == f"holdfast {VERSION} (data format {FORMAT_VERSION})\n"
     shown = script("", "--help")
     assert shown.returncode == 0
     assert all(f"  {name}" in shown.stdout for name in COMMANDS)

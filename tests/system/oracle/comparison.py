@@ -26,6 +26,8 @@ ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 NEW_COLUMNS = ("cancelled_at", "unread_signals", "resets", "earlier_run_id", "earlier_run_of")
 """Columns that the previous release lacks."""
+VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
+"""Columns that hold the number of the release."""
 NEW_WARNING = "ends without the result of its call"
 """The previous release leaves a call running without a message."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
@@ -162,6 +164,8 @@ def _scrubbed(name: str, value: Any) -> Any:
     """Decode nested JSON and payloads, and replace ids and times by placeholders."""
     if name in RANDOM_COLUMNS:
         return "RANDOM"
+    if name in VERSION_COLUMNS and value:
+        return re.sub(r"\d+\.\d+\.\d+", "VERSION", value)
     if isinstance(value, str) and name.endswith("_json"):
         value = json.loads(value)
     if isinstance(value, dict):

@@ -33,7 +33,7 @@ from holdfast_log.types import server_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc, log_pb2, log_pb2_grpc
 from tests.cluster.security.certificates import Authority
-from tests.system.releases import SECOND, environment_of
+from tests.system.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 SECONDS_MAX = 120
@@ -318,7 +318,7 @@ def test_a_stopping_server_finishes_calls_that_another_process_runs(tmp_path, st
 @pytest.mark.timeout(900)
 def test_three_machines_upgrade_to_two_processes_each_and_survive_the_loss_of_one(tmp_path, stack):
     first, second, third = servers = run_cluster(stack, tmp_path, 3)
-    previous = environment_of(SECOND, tmp_path)
+    previous = environment_of(PREVIOUS, tmp_path)
     for server in servers:
         server.process.environment = previous
         server.start()
@@ -326,7 +326,6 @@ def test_three_machines_upgrade_to_two_processes_each_and_survive_the_loss_of_on
         server.wait_until_ready()
     counters = Counters(tmp_path, first, stack)
     for server in servers:
-        assert not any(each.data.joinpath("processes", "1").exists() for each in servers), "an old node is a member"
         assert server.stop() == 0
         server.process.environment = {}
         server.start(2)

@@ -30,7 +30,6 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import EditState, ServiceType
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
-from holdfast_partition_processor.model.release import required_format
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import admin_pb2
 
@@ -99,11 +98,6 @@ class StateAdmin:
         edit = EditState(request.service, request.key, changes, cleared, request.replace, expected_version=version)
         edit = replace(edit, clear_lists=tuple(name.encode() for name in request.clear_lists))
         _check_kinds(partition.storage, edit)
-        if version and partition.behind(required_format(edit)):
-            # Nodes of an earlier release would overlook the version, so during an upgrade only the leader checks it.
-            if (found := state_version(partition.storage, request.service, request.key)) != version:
-                raise _state_changed(request, found)
-            edit = replace(edit, expected_version="")
         reply = await submit_command(partition, lambda number: replace(edit, request=number))
         if reply.outcome is Outcome.CONFLICT:
             raise _state_changed(request, reply.detail)

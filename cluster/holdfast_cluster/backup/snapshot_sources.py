@@ -82,8 +82,7 @@ class PartitionSnapshots:
 
     async def upload(self, group: GroupArchive) -> Uploaded:
         processor, token = self._processor, secrets.token_hex(8)
-        if (processor.storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT and not await self._upgraded():
-            raise BackupError("a backup needs every node of the cluster on the current release")
+        await self._upgrade_tables()
         path = self._directory / f"{token}.mdb"
         async with self._lock:
             try:
@@ -96,13 +95,13 @@ class PartitionSnapshots:
             finally:
                 await asyncio.to_thread(path.unlink, missing_ok=True)
 
-    async def _upgraded(self) -> bool:
-        """Record the current format if all nodes can read it, and return whether the tables have it."""
-        while self._processor.is_leading and not self._processor.behind(BACKUP_FORMAT):
-            if self._processor.record_newest_format():
-                return True
+    async def _upgrade_tables(self) -> None:
+        """Wait until tables that an older release has left have a format that can be backed up. Raises BackupError."""
+        while (self._processor.storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT:
+            if not self._processor.is_leading:
+                raise BackupError("the partition's leader has not yet upgraded its tables")
+            self._processor.record_newest_format()
             await asyncio.sleep(0.05)
-        return False
 
     def _create(self, path: Path, size_bytes: int) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)

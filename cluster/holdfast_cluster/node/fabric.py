@@ -44,7 +44,7 @@ from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
-from holdfast_partition_processor.model.command import FORMAT_VERSION
+from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_proto.text import format_address
 
 
@@ -103,6 +103,7 @@ async def open_fabric(config: Config, tls: Tls | None) -> Fabric | None:
     transport.address = config.cluster.address or founders.get(name, transport.address)
     transport.newcomer = not founders
     transport.format = FORMAT_VERSION
+    transport.peer_format_min = PEER_FORMAT_MIN
     transport.replaces = read_predecessors(FileDisk(), config.node.data_dir)
     links = transport.for_links()
     links.newcomer = True  # So a node that was removed and forgotten still connects, and learns of its removal.

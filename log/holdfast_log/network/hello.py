@@ -86,6 +86,14 @@ def check_generation(own: Hello, theirs: Hello) -> None:
         )
 
 
+def outdated_release(node: str, format_min: int) -> str:
+    """Return the refusal of a peer that can't read entries of ``format_min``."""
+    return (
+        f"node {node!r} runs a release from before data format {format_min}, which is too old for a rolling upgrade; "
+        "stop all nodes, install the new release on each, and start them again with their data directories"
+    )
+
+
 def wrong_direction(dialled: str, dialler: str) -> str:
     """Return the refusal that a newcomer receives when it introduces itself to a node that will dial it.
 

@@ -25,7 +25,6 @@ from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, St
 from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.model.command import Deployment, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import Expiring, StepRecord, state_value
 from holdfast_partition_processor.model.trace import Spans
@@ -36,7 +35,6 @@ from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.workers import NEWER_FIELD, version_at
 
-STEP_REPORT_FORMAT = FRAME_FORMATS[MessageType.STEP_REPORT]
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
 """Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""
 _OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
@@ -96,9 +94,6 @@ class OpeningHost(ListHost, Protocol):
 
     def now_ms(self) -> int:
         """Return the time on the partition's clock."""
-
-    def behind(self, format_needed: int) -> list[str]:
-        """Return the nodes that may be unable to read this format, see `release`."""
 
     def read_state(
         self, service: str, key: str, names: Sequence[bytes] | None
@@ -188,7 +183,7 @@ class Opener:
             )
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
-            not self._host.behind(STEP_REPORT_FORMAT), deployment.id, self._term,
+            deployment.id, self._term,
         )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
 
@@ -209,13 +204,12 @@ def _handler_fields(
     handler: str,
     max_attempts: int,
     on_max_attempts: str,
-    step_reports: bool,
     deployment_id: str,
     term: LeaderTerm,
 ) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
     opening = ep.Open(
-        service=local_name(service), handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=step_reports
+        service=local_name(service), handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=True
     )
     if term.number:
         opening.log, opening.term = term.log_at(deployment_id), term.number

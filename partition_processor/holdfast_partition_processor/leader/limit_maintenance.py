@@ -43,11 +43,8 @@ from holdfast_partition_processor.model.flow import (
     Use,
     Waiter,
 )
-from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
 LIMITS_PER_PAGE = 100
-UPGRADE_POLL_SECONDS = 1.0
-"""How often to check whether all nodes can read the rules, while some can't."""
 PROMOTED_KEY = "\0less urgent"
 """The fairness key under which promoted waiters share the highest priority, like one more tenant."""
 LIMITS_MAX = 10_000
@@ -64,7 +61,6 @@ class LimitMaintenance:
         self._book: RuleBook | None = None  # The rules in the tables, as last read.
         self._proposed_version = 0
         self._scan: asyncio.Handle | None = None
-        self._upgrade_poll: asyncio.Handle | None = None
         self._served: dict[bytes, int] = {}  # By limit, the waiters served since the last promotion.
 
     def start(self) -> None:
@@ -79,17 +75,13 @@ class LimitMaintenance:
         self._start_scan()
 
     def close(self) -> None:
-        for handle in (self._scan, self._upgrade_poll):
-            if handle is not None:
-                handle.cancel()
+        if self._scan is not None:
+            self._scan.cancel()
 
     def _propose_rules(self) -> None:
         rules = self._flows().book.rules
         self._book = stored = read_rules(self._storage, self._book)
         if rules.version <= max(self._proposed_version, 0 if stored is None else stored.version):
-            return
-        if self._processor.behind(COMMAND_FORMATS[UpdateLimitRules]):
-            self._upgrade_poll = asyncio.get_running_loop().call_later(UPGRADE_POLL_SECONDS, self._propose_rules)
             return
         self._proposed_version = rules.version
         try:

@@ -3,8 +3,8 @@
 A *chunk* stores many rows of one invocation as one LMDB value. A *write-back* writes a partition's changed rows to its
 file. In a row's key, ``group`` identifies the invocation and ``sub`` the row.
 
-While a partition's log has format 1 or 2, its file keeps that layout: nodes of the earlier release can install its
-snapshots, and the node can be rolled back. From the write-back that records format 3 on, each write-back moves some
+While a partition's log has format 1 or 2, its file keeps that layout, so the node can be rolled back until the
+partition has a leader of this release. From the write-back that records format 3 on, each write-back moves some
 invocations into chunks, and also those that it writes to. A move is part of the write-back's transaction, and all rows
 that an invocation has in a table move together, so a crash leaves each group whole in one of the two layouts. The
 partition serves throughout.

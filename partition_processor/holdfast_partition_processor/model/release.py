@@ -5,6 +5,9 @@ differ from those of other replicas. Every log entry therefore carries a format 
 its partition as soon as every node of the cluster has reported that it can read the newer one. The tables record the
 format, it never decreases, and earlier releases refuse tables of a newer format.
 
+Only the previous release may be a peer, so a leader writes at least `PEER_FORMAT_MIN`. Tables that an older release has
+left keep their format until the first such entry is applied.
+
 A change to what `apply` does with an existing command also belongs to a format: `apply` must keep the earlier
 behaviour for entries of earlier formats, and checks `ApplyContext.format` to choose.
 """
@@ -12,8 +15,6 @@ behaviour for entries of earlier formats, and checks `ApplyContext.format` to ch
 from __future__ import annotations
 
 from typing import get_args
-
-from msgspec.structs import replace
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
@@ -23,13 +24,11 @@ from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE, ON_FAILURE
 from holdfast_proto.events import SUBSCRIPTIONS
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.gathering import GATHER
 from holdfast_proto.namespaces import namespace_of
-from holdfast_proto.workers import version_at
 
 STABLE_REFERENCES_FORMAT = 4
 """From this format on, references depend on no log index; see `machine.invocation.references`."""
@@ -129,11 +128,10 @@ GATHERINGS_FORMAT = 4
 """Introduced debounce, batches and ``cancel_running``."""
 NAMESPACES_FORMAT = 4
 """Introduced namespaces."""
-_KEPT_MS_TAG = pb.SetStateCommandMessage(kept_ms=1).SerializeToString()[:2]
 
 
 def required_format(command: c.Command) -> int:
-    """Return the earliest format whose readers understand all of ``command``."""
+    """Return the earliest format whose readers understand all of ``command``, at least `PEER_FORMAT_MIN`."""
     match command:
         case c.NotifySignal(namespace=namespace) | c.Cancel(namespace=namespace) if namespace:
             return NAMESPACES_FORMAT
@@ -157,30 +155,18 @@ def required_format(command: c.Command) -> int:
             return RESET_FORMAT
         case c.Invoke(is_repeated=True):
             return STABLE_REFERENCES_FORMAT
-        case c.Invoke(flow=flow, attributes=attributes):
-            return 1 if flow is None and not attributes else max(2, flow_format(flow))
+        case c.Invoke(flow=flow):
+            return flow_format(flow)
         case c.AttemptFailed(crash=c.Crash()):
             return SUSPECTS_FORMAT
         case c.AttemptFailed(steps_may_run=True):
             return DETACHED_STEPS_FORMAT
         case c.AttemptFailed(then=c.Unwind()):
             return ENDINGS_FORMAT
-        case c.Effects(frames=frames, interruptions=interruptions):
-            return max(1 if interruptions is None else 3, max(map(_frame_format, frames), default=1))
-        case c.AttemptFailed(interruptions=int()):
-            return 3
-        case c.AttemptFailed(detached=True) | c.AttemptFailed(waiting_steps=[_, *_]):
-            return 3
-        case c.AttemptFailed(suspension=suspension) if suspension:
-            return 3
-        case c.EditState(expected_version=version) if version:
-            return 3
-        case c.EditState(clear_lists=[_, *_]):
-            return 3
+        case c.Effects(frames=frames):
+            return max(map(_frame_format, frames), default=c.PEER_FORMAT_MIN)
         case c.TakeLimit(hold=hold) if hold is not None:
             return HOLDS_FORMAT
-        case c.TakeLimit(weight=int()) | c.LimitTaken(weight=int()):
-            return 3
         case c.UpdateLimitRules(rules=rules) if rules.gatherings:
             return GATHERINGS_FORMAT
         case c.Ingest(message=message):
@@ -190,11 +176,11 @@ def required_format(command: c.Command) -> int:
         case AddJobItems(is_later_round=True):
             return REPEATING_JOBS_FORMAT
         case c.RunJobItem(action=action) if action is not None:
-            return max(3, required_format(action))
+            return required_format(action)
         case c.RestartInvocation(calls=calls):
-            return max((flow_format(call.flow) for _, call in calls), default=1)
+            return max((flow_format(call.flow) for _, call in calls), default=c.PEER_FORMAT_MIN)
         case c.ScheduleFired(call=c.ResolvedCall(flow=flow)) | c.RunSchedule(call=c.ResolvedCall(flow=flow)):
-            return max(2, flow_format(flow))
+            return flow_format(flow)
         case c.ConfigureService(options=c.HandlerOptions(retry_on_max_attempts="fail")):
             return ENDINGS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if command.is_return or deployment.use != c.VersionUse():
@@ -205,24 +191,18 @@ def required_format(command: c.Command) -> int:
             return EVENTS_FORMAT
         case c.RegisterDeployment(deployment=deployment) if any(map(_declares_gatherings, deployment.services)):
             return GATHERINGS_FORMAT
-        case c.RegisterDeployment(deployment=deployment) if version_at(deployment.address) is not None:
-            return 3
-        case c.RegisterDeployment(deployment=c.Deployment(http=c.HttpEndpoint(native=True))):
-            return 3
-        case c.RegisterDeployment(deployment=deployment):
-            return 2 if deployment.http is not None or any(service.schedules for service in deployment.services) else 1
-    return COMMAND_FORMATS[type(command)]
+    return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)
 
 
 def flow_format(flow: Flow | None) -> int:
     """Return the earliest format whose readers understand all of ``flow``."""
     if flow is None:
-        return 1
+        return c.PEER_FORMAT_MIN
     if flow.held:
         return HOLDS_FORMAT
     if flow.gather is not None or flow.is_batch:
         return GATHERINGS_FORMAT
-    return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else 2
+    return ENDINGS_FORMAT if flow.deadline_ms or flow.on_failure is not None else c.PEER_FORMAT_MIN
 
 
 def _has_updates(service: c.Service) -> bool:
@@ -245,18 +225,6 @@ def _subscribes(service: c.Service) -> bool:
     return any(key == SUBSCRIPTIONS for handler in service.handlers for key, _ in handler.metadata)
 
 
-def without_traces(command: c.Command) -> c.Command:
-    """Remove the trace contexts of calls, which the first format can't store and a call can do without."""
-    if type(command) is not c.Effects:
-        return command
-    frames = [replace(frame, resolved=_untraced(frame.resolved)) for frame in command.frames]
-    return replace(command, frames=tuple(frames))
-
-
-def _untraced(call: c.ResolvedCall | None) -> c.ResolvedCall | None:
-    return None if call is None else replace(call, trace=b"")
-
-
 def is_withdrawal(frame: c.StoredFrame) -> bool:
     return frame.type == M.STEP_START and ep.StepStart.FromString(frame.body).withdrawn
 
@@ -264,14 +232,8 @@ def is_withdrawal(frame: c.StoredFrame) -> bool:
 def _frame_format(frame: c.StoredFrame) -> int:
     if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).left_out:
         return GATHERINGS_FORMAT
-    if frame.type == M.CHECKPOINT and ep.Checkpoint.FromString(frame.body).unread_signals:
-        return 3
     if is_withdrawal(frame):
         return DETACHED_STEPS_FORMAT
-    if frame.type == M.STEP_LIMIT and ep.StepLimit.FromString(frame.body).HasField("weight"):
-        return 3
-    if frame.type == M.PROPOSE_RUN_COMPLETION and pb.ProposeRunCompletionMessage.FromString(frame.body).details:
-        return 3
     call = frame.resolved
     if call is not None and call.refusal is not None:
         return REFUSED_CALLS_FORMAT
@@ -281,19 +243,7 @@ def _frame_format(frame: c.StoredFrame) -> int:
         return WORKFLOW_MESSAGES_FORMAT
     if call is not None and call.deployment:
         return KEPT_CALLS_FORMAT
-    if call is not None and call.flow is not None:
-        return max(FRAME_FORMATS.get(frame.type, 1), flow_format(call.flow))
-    has_new_field = (call is not None and call.trace != b"") or _sets_expiring_state(frame)
-    return max(FRAME_FORMATS.get(frame.type, 1), 2 if has_new_field else 1)
-
-
-def _sets_expiring_state(frame: c.StoredFrame) -> bool:
-    """Return whether the frame sets state with a time to live. It is parsed only if it contains that field's tag."""
-    return (
-        frame.type == M.SET_STATE
-        and _KEPT_MS_TAG in frame.body
-        and pb.SetStateCommandMessage.FromString(frame.body).kept_ms > 0
-    )
+    return max(FRAME_FORMATS.get(frame.type, c.FIRST_FORMAT), flow_format(None if call is None else call.flow))
 
 
 class UpgradeIncomplete(LogError):

@@ -73,7 +73,6 @@ class Partition:
         self.durable_index = self.file_bytes = 0
         self.refuse: LogError | None = None
         self.silent = False
-        self.outdated_nodes: list[str] = []
         self.waiters = Waiters()
         self._node = node
         self._machine = StateMachine(self.storage, number, PARTITIONS)
@@ -89,7 +88,7 @@ class Partition:
         return _MemoryView(self.storage)
 
     def behind(self, format_needed: int) -> list[str]:
-        return self.outdated_nodes
+        return []
 
     @property
     def paused_since_ms(self) -> int | None:

@@ -284,15 +284,6 @@ async def test_a_bulk_command_reports_its_job_as_it_reports_single_requests(live
     assert [job["action"] for job in (await live.ok("GET", "/jobs"))["jobs"]] == ["purge", "kill", "kill", "kill"]
 
 
-async def test_bulk_commands_work_without_jobs_while_a_node_runs_an_earlier_release(live, monkeypatch):
-    await live.delayed(3)
-    monkeypatch.setattr(live.node.processors[1], "behind", lambda _: ["node-2"])
-    detached = await live.cli("invocations", "kill", "--service", "orders", "--yes", "--detach")
-    assert (detached.code, "current release" in detached.err, live.statuses()) == (1, True, {"SCHEDULED": 3})
-    assert (await live.cli("invocations", "kill", "--service", "orders", "--yes")).out == "killed 3 invocations\n"
-    assert await live.ok("GET", "/jobs") == {"jobs": []}
-
-
 async def test_a_slow_kill_keeps_its_invocations_frozen_until_it_is_cancelled(live, monkeypatch):
     monkeypatch.setattr(runner, "FREEZE_SECONDS", 0.03)
     frozen, unfrozen = Counter(), set()

@@ -129,9 +129,7 @@ async def test_an_edit_is_refused_if_a_write_precedes_it_in_the_log(node: Memory
     assert state.list_state(node.catalog, listing).objects[0].entries[0].value == b"2"
 
 
-@pytest.mark.parametrize("outdated_nodes", [[], ["node-2"]])
-async def test_an_edit_needs_the_current_version(node: MemoryNode, state: StateAdmin, outdated_nodes) -> None:
-    node.partitions[state.partition_of("counter", "k")].outdated_nodes = outdated_nodes
+async def test_an_edit_needs_the_current_version(node: MemoryNode, state: StateAdmin) -> None:
     edit = admin_pb2.EditStateRequest(service="counter", key="k", set=[admin_pb2.StateEntry(name="a", value=b"1")])
     await state.edit_state(node.catalog, edit)
     edit.version = (

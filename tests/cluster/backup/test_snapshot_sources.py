@@ -24,18 +24,15 @@ class Processor:
     is_leading, file_bytes = True, len(TABLES)
 
     def __init__(self):
-        self.storage, self.saved_index, self.copy_error, self.older_nodes = MemoryStorage(), 3, None, []
+        self.storage, self.saved_index, self.copy_error = MemoryStorage(), 3, None
         self.storage.put(t.META, b"", t.FORMAT, BACKUP_FORMAT)
 
     def clock_ms(self):
         return 1_000
 
-    def behind(self, format):
-        return self.older_nodes
-
     def record_newest_format(self):
         self.storage.put(t.META, b"", t.FORMAT, BACKUP_FORMAT)
-        return True
+        return False  # A node is down, so this is not the newest format.
 
     async def save(self):
         self.saved_index = 7
@@ -97,10 +94,10 @@ async def test_a_copy_does_not_fill_the_nodes_disk(site, monkeypatch):
 
 async def test_tables_of_an_earlier_format_are_copied_only_after_their_upgrade(site):
     site.processor.storage.put(t.META, b"", t.FORMAT, BACKUP_FORMAT - 1)
-    site.processor.older_nodes = ["node-2"]
-    with pytest.raises(BackupError, match="current release"):
+    site.processor.is_leading = False
+    with pytest.raises(BackupError, match="not yet upgraded"):
         await site.upload()
-    site.processor.older_nodes = []
+    site.processor.is_leading = True
     await site.upload()
     assert site.processor.storage.get(t.META, b"", t.FORMAT) == BACKUP_FORMAT
 

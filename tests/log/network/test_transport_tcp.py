@@ -421,3 +421,28 @@ async def test_this_release_can_dial_a_node_without_checksums(net: Net) -> None:
     a.send("a", [beat("A", "a", 5)])
     await until(lambda: bytes(received) == frame(encode_batch([beat("A", "a", 5)])))
     server.close()
+
+
+async def test_an_outdated_peer_and_its_link_are_refused_until_it_is_upgraded(net: Net) -> None:
+    m, at_m = await net.node("m")
+    m.peer_format_min = 3
+    links, at_links = m.for_links(), RecordingEvents()
+    links.start(at_links, b"disk")
+
+    async def greet(**fields: Any) -> fabric_pb2.Batch:
+        hello = fabric_pb2.Hello(**fields)
+        hello.MergeFrom(HELLO)
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(m.address.rpartition(":")[2]))
+        try:
+            writer.write(frame(fabric_pb2.Batch(hello=hello)))
+            (length,) = struct.unpack("<I", await reader.readexactly(4))
+            return fabric_pb2.Batch.FromString(await reader.readexactly(length))
+        finally:
+            writer.close()
+
+    assert "stop all nodes" in (await greet(format=2)).refusal
+    assert "stop all nodes" in (await greet(links=True)).refusal
+    assert at_m.calls == at_links.calls == []
+    assert (await greet(format=3)).HasField("hello")
+    assert (await greet(links=True)).HasField("hello")
+    await links.close()

@@ -31,7 +31,7 @@ class Recorder:
         self.storage = MemoryStorage()
         self.applied: list[Callable[[], None]] = []
 
-    def readable(self, command):
+    def check_readable(self, command):
         """Accept every command, as in a cluster whose nodes all run this release."""
 
     def submit(self, command, durable=None):

@@ -6,13 +6,12 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import release
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
+    PEER_FORMAT_MIN,
     Cancel,
-    Effects,
     HandlerType,
     Ingest,
     Kill,
     ResolvedCall,
-    StoredFrame,
     Target,
 )
 from holdfast_partition_processor.model.flow import Flow
@@ -20,7 +19,6 @@ from holdfast_partition_processor.model.log_encoding import decode_batch, encode
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.store_file import inspect_copy
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
 from tests.partition_processor.leader.fakes import invocation_id
 from tests.partition_processor.leader.fixture import Fixture, leading
@@ -32,7 +30,7 @@ OLD = Kill(invocation_id(1))
 
 @pytest.fixture(autouse=True)
 def cancel_is_new(monkeypatch):
-    monkeypatch.setitem(release.COMMAND_FORMATS, Cancel, 2)
+    monkeypatch.setitem(release.COMMAND_FORMATS, Cancel, FORMAT_VERSION)
 
 
 def formats(f: Fixture) -> list[int]:
@@ -41,12 +39,12 @@ def formats(f: Fixture) -> list[int]:
 
 async def test_only_commands_that_a_node_cannot_read_are_refused():
     f = leading()
-    f.processor._behind = lambda needed: ["node-2"] if needed > 1 else []
+    f.processor._behind = lambda needed: ["node-2"] if needed > PEER_FORMAT_MIN else []
     with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
         f.processor.submit(NEW)
     f.processor.submit(OLD)
     await f.commit()
-    assert formats(f) == [1]
+    assert formats(f) == [PEER_FORMAT_MIN]
 
 
 async def test_the_tables_record_the_format_once_all_nodes_can_read_it():
@@ -62,18 +60,18 @@ async def test_the_tables_record_the_format_once_all_nodes_can_read_it():
     f.log.run()
     f.processor.submit(NEW)
     await f.commit()
-    assert formats(f) == [1, FORMAT_VERSION, FORMAT_VERSION]
+    assert formats(f) == [PEER_FORMAT_MIN, FORMAT_VERSION, FORMAT_VERSION]
 
 
 async def test_a_partition_without_commands_records_each_format_that_all_nodes_read():
     f = leading()
-    for oldest in (1, 2, 2, FORMAT_VERSION):
+    for oldest in (0, PEER_FORMAT_MIN, FORMAT_VERSION):
         f.processor._behind = lambda needed, oldest=oldest: ["node-2"] if needed > oldest else []
         assert not f.processor.record_newest_format()
         await f.commit()
     assert f.processor.record_newest_format()
     await f.commit()
-    assert formats(f) == [2, FORMAT_VERSION]
+    assert formats(f) == [PEER_FORMAT_MIN, FORMAT_VERSION]
     assert f.log.commands() == []
 
 
@@ -82,7 +80,7 @@ async def test_a_message_from_another_partition_is_accepted_without_a_format_che
     f.processor._behind = lambda _: ["node-2"]
     f.processor.submit(Ingest(3, 1, NEW))
     await f.commit()
-    assert formats(f) == [2]
+    assert formats(f) == [FORMAT_VERSION]
 
 
 async def test_earlier_releases_refuse_the_tables(tmp_path):
@@ -102,15 +100,6 @@ def test_a_batch_carries_its_format():
     assert decode_batch(encode_batch(1, [OLD], FORMAT_VERSION)).version == FORMAT_VERSION
 
 
-def test_only_expiring_state_needs_a_newer_format():
-    def stored(**fields: int) -> Effects:
-        message = pb.SetStateCommandMessage(key=b"k", value=pb.Value(content=b"\xb8\x3e"), **fields)
-        return Effects(invocation_id(1), 1, (StoredFrame(MessageType.SET_STATE, message.SerializeToString()),))
-
-    assert release.required_format(stored(kept_ms=5)) == 2
-    assert release.required_format(stored()) == 1
-
-
 def test_the_item_of_a_job_needs_the_format_of_its_action():
     def needed(action: c.JobAction | None) -> int:
         return release.required_format(c.RunJobItem("job_1", invocation_id(1), 0, action))
@@ -119,20 +108,6 @@ def test_the_item_of_a_job_needs_the_format_of_its_action():
     assert needed(c.RestartInvocation(invocation_id(1), invocation_id(2), calls=((1, call),))) == 4
     assert needed(c.ResetInvocation(invocation_id(1), 1)) == 4
     assert (needed(OLD), needed(None)) == (3, 3)
-
-
-async def test_calls_lose_their_traces_until_all_nodes_can_store_them():
-    f = leading()
-    f.processor._behind = lambda _: ["node-2"]
-    run = StoredFrame(MessageType.RUN, b"")
-    call = StoredFrame(MessageType.CALL, b"", ResolvedCall(TARGET, 1, trace=b"t"))
-    f.processor.submit(Effects(invocation_id(1), 1, (run, call)))
-    await f.commit()
-    assert f.log.commands() == [
-        Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.CALL, b"", ResolvedCall(TARGET, 1))))
-    ]
-    with pytest.raises(UpgradeIncomplete):
-        f.processor.submit(Effects(invocation_id(1), 1, (run, StoredFrame(MessageType.SET_ATTRIBUTES, b""))))
 
 
 @pytest.mark.parametrize("code", [MessageType.PUBLISH_EVENT, MessageType.AWAIT_EVENT, None])
@@ -146,11 +121,3 @@ async def test_events_and_subscribers_are_refused_until_all_nodes_can_apply_them
     command = c.RegisterDeployment(app) if code is None else c.Effects(bytes(24), 1, (c.StoredFrame(code, b""),))
     with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
         f.processor.submit(command)
-
-
-@pytest.mark.parametrize("code", [MessageType.APPEND_LIST, MessageType.TRIM_LIST, MessageType.READ_LIST])
-async def test_commands_for_lists_are_refused_until_all_nodes_can_apply_them(code):
-    f = leading()
-    f.processor._behind = lambda needed: ["node-2"] if needed >= 3 else []
-    with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
-        f.processor.submit(Effects(invocation_id(1), 1, (StoredFrame(code, b""),)))

@@ -6,7 +6,6 @@ import asyncio
 
 from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.view import invocation_detail
-from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2
@@ -47,8 +46,3 @@ def step_records(engine: Engine) -> list[t.StepRecord]:
     storage = engine._driver.node.storage
     groups = list(storage.scan_groups(t.STEP_RECORDS, b""))
     return [record for group in groups for _, record in storage.scan(t.STEP_RECORDS, group)]
-
-
-def add_old_node(monkeypatch) -> None:
-    """Make the engine's node act as if another one could not read format 3, until ``monkeypatch.undo()``."""
-    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] * (needed > 2))

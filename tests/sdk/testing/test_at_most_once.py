@@ -26,7 +26,7 @@ from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from tests.sdk.testing.step_tools import add_old_node, detail_of, pass_time, step_records, submit
+from tests.sdk.testing.step_tools import detail_of, pass_time, step_records, submit
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, start
 from tests.sdk.testing.test_limit_rules import set_rule, usage
 from tests.waiting import until
@@ -265,19 +265,6 @@ async def test_pipelined_calls_run_their_steps_once_and_in_order() -> None:
     async with Engine([account], replay="never") as engine:
         await asyncio.gather(*(engine.call(pay["ada"], number) for number in range(8)))
     assert runs == list(range(8))
-
-
-async def test_the_step_waits_until_all_nodes_can_store_its_start(monkeypatch) -> None:
-    runs = []
-    service, pay = serving(lambda: runs.append(1) or "paid")
-    add_old_node(monkeypatch)
-    async with Engine([service]) as engine:
-        handle = await engine.send(pay)
-        await engine.advance(2)
-        assert runs == []
-        assert "until all nodes" in detail_of(engine, handle.id).invocation.last_failure
-        monkeypatch.undo()
-        assert (await handle.result(), runs) == ("paid", [1])
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from holdfast import TerminalError, UsageError, set_step_details
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.cli.invocations.timeline import show_detail
 from holdfast_cluster.rest.insight import _entry
-from tests.sdk.testing.step_tools import add_old_node, detail_of
+from tests.sdk.testing.step_tools import detail_of
 from tests.sdk.testing.test_codec import Scrambled
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, serving, start
 
@@ -67,15 +67,6 @@ async def test_details_follow_a_step_that_outlives_its_node() -> None:
         gate.open.set()
         await handle.result()
         assert details(engine, handle) == [{"before": "1", "after": "2"}]
-
-
-async def test_details_are_dropped_while_a_node_runs_an_earlier_release(monkeypatch) -> None:
-    add_old_node(monkeypatch)
-    service, do = serving(ask)
-    async with Engine([service]) as engine:
-        handle = await engine.send(do)
-        assert await handle.result() == "answer"
-        assert details(engine, handle) == []
 
 
 async def test_the_command_line_shows_details_without_control_characters(capsys) -> None:

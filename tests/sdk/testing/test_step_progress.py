@@ -11,7 +11,7 @@ from holdfast import Context, RetryPolicy, Service, TerminalError, UsageError, l
 from holdfast.testing import Engine
 from holdfast_cluster.cli.invocations.timeline import show_detail
 from holdfast_partition_processor.machine.journal import step_records as machine
-from tests.sdk.testing.step_tools import add_old_node, detail_of, pass_time, step_records
+from tests.sdk.testing.step_tools import detail_of, pass_time, step_records
 from tests.sdk.testing.test_codec import Scrambled
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, serving, start
 from tests.waiting import until
@@ -169,21 +169,6 @@ async def test_progress_of_another_type_is_an_error_that_names_the_type() -> Non
     async with Engine([service]) as engine:
         with pytest.raises(TerminalError, match="does not fit the type that the code asks for, int"):
             await engine.call(do)
-
-
-async def test_the_step_is_retried_until_all_nodes_can_store_progress(monkeypatch) -> None:
-    async def count() -> str:
-        await record_progress(1)
-        return "counted"
-
-    service, do = serving(count)
-    add_old_node(monkeypatch)
-    async with Engine([service]) as engine:
-        handle = await engine.send(do)
-        await engine.advance(2)
-        assert "until all nodes" in detail_of(engine, handle.id).invocation.last_failure
-        monkeypatch.undo()
-        assert await handle.result() == "counted"
 
 
 def test_progress_is_refused_outside_of_a_step() -> None:

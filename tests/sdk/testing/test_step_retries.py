@@ -10,7 +10,6 @@ import pytest
 
 from holdfast import Context, Limit, RetryableError, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
-from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.queries import events_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
@@ -60,14 +59,6 @@ async def test_a_failure_is_recorded_and_replays_nothing() -> None:
         assert (program.replays, row.attempt, row.retry_count) == (1, 1, 0)
         events = events_of(engine._driver.node.storage, row.id)
         assert [event.failure.message for event in events] == ["ConnectionError: a is down"] * 3
-
-
-async def test_the_attempt_ends_until_all_nodes_are_upgraded(monkeypatch) -> None:
-    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] * (needed > 2))
-    program = Program({"a": 3})
-    async with program.engine() as engine:
-        assert await engine.call(program.do) == ["a"]
-        assert program.replays == 4
 
 
 async def test_a_long_back_off_ends_the_attempt() -> None:

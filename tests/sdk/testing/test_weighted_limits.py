@@ -13,7 +13,7 @@ from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import limit_id
-from tests.sdk.testing.step_tools import add_old_node, detail_of, pass_time
+from tests.sdk.testing.step_tools import pass_time
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, serving, start
 from tests.sdk.testing.test_limit_rules import set_rule
 
@@ -148,18 +148,6 @@ async def test_an_operators_rule_applies_to_weights() -> None:
         assert await engine.call(ask, 5000, 6000) == 0
         set_rule(engine, "tokens", flow.Limit(None, 1000, 60_000))
         assert [await engine.call(ask, 600) for _ in range(2)] == [0, WINDOW]
-
-
-async def test_the_step_waits_until_all_nodes_can_count_weights(monkeypatch) -> None:
-    add_old_node(monkeypatch)
-    engine, ask = model()
-    async with engine:
-        handle = await engine.send(ask, 100)
-        await engine.advance(2)
-        assert "until all nodes" in detail_of(engine, handle.id).invocation.last_failure
-        monkeypatch.undo()
-        await handle.result()
-        assert used(engine) == 100
 
 
 @pytest.mark.parametrize(

@@ -1,21 +1,17 @@
-"""A cluster of an earlier release is upgraded node by node under load, with real processes."""
+"""Real clusters are upgraded: node by node from the previous release, and with a full stop from older ones."""
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-import grpc
 import pytest
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
@@ -23,9 +19,8 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make insta
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process, app_process, free_ports, register
-from holdfast_proto import admin_pb2 as pb
-from holdfast_proto import admin_pb2_grpc
-from holdfast_proto import endpoint_pb2 as ep
+from holdfast_log.network.hello import outdated_release
+from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
 from tests.system.cluster.verification import SCRIPT, verify
 from tests.system.releases import FIRST, PREVIOUS, SECOND, environment_of
@@ -103,23 +98,6 @@ def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, st
     cluster.wait_until_ready([number])
 
 
-def holdfast(*arguments: str) -> str:
-    return subprocess.run([SCRIPT, *arguments], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
-
-
-def kill_by_filter(cluster: Cluster, number: int) -> None:
-    """Run a bulk command through a node of a mixed cluster, which has no jobs."""
-    client = Client(cluster.http, time.monotonic() + SECONDS_MAX / 2, attempt_seconds=60)
-    for key in range(KEYS):
-        client.request("POST", "/newshort/greet/send?delay=1h", "Ada", idempotency_key=f"killed-{number}-{key}")
-    selection = ("--handler", "greet", "--status", "scheduled", "--yes", "--address", cluster.grpc[number])
-    assert len(holdfast("invocations", "kill", *selection, "--dry-run").split()) == KEYS
-    # After a change of leader, a kill that is sent again is reported as an error.
-    command = [SCRIPT, "invocations", "kill", *selection]
-    eventually(lambda: subprocess.run(command, check=False, timeout=120).returncode == 0, "the command succeeds")
-    assert holdfast("invocations", "kill", *selection, "--dry-run") == ""
-
-
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
     """Return no counts if the query fails, as it may while leaderships return to the node that was upgraded last."""
     query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
@@ -139,9 +117,8 @@ def check_replicas(cluster: Cluster) -> None:
 
 @pytest.mark.slow(40)
 @pytest.mark.timeout(SECONDS_MAX + 60)
-@pytest.mark.parametrize("commit", [pytest.param(SECOND, marks=pytest.mark.long), PREVIOUS])
-def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path, commit: str) -> None:
-    previous = environment_of(commit, tmp_path)
+def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    previous = environment_of(PREVIOUS, tmp_path)
     start(cluster, [previous] * 3)
     loads = {name: Load(cluster.http, name) for name in ("old", "new")}
 
@@ -177,7 +154,7 @@ def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path:
 @pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
-    previous = environment_of(SECOND, tmp_path)
+    previous = environment_of(PREVIOUS, tmp_path)
     start(cluster, [previous] * 3)
     load = Load(cluster.http, "new")
     with ExitStack() as stack:
@@ -185,60 +162,35 @@ def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path:
         stack.callback(load.abort)
         load.park()
         restart_from_a_snapshot(cluster, 0, {})
-        kill_by_filter(cluster, 0)
         upgrade(cluster, 1)
         restart_from_a_snapshot(cluster, 2, previous)
-        kill_by_filter(cluster, 2)
         upgrade(cluster, 2)
         load.finish()
-        audited = ("audit", "--operation", "KillInvocation", "--address", cluster.grpc[1])
-        eventually(lambda: "node-1" in holdfast(*audited), "the upgraded node has stored the records that waited")
         check_replicas(cluster)
 
 
 @pytest.mark.slow(20)
-def test_new_features_wait_until_no_node_runs_the_first_release(cluster: Cluster, tmp_path: Path) -> None:
-    first = environment_of(FIRST, tmp_path)
-    start(cluster, [first, first, environment_of(SECOND, tmp_path)])
+@pytest.mark.timeout(SECONDS_MAX + 60)
+@pytest.mark.parametrize("commit", [FIRST, pytest.param(SECOND, marks=pytest.mark.long)])
+def test_an_older_release_is_refused_and_its_data_opens_after_a_full_stop(
+    cluster: Cluster, tmp_path: Path, commit: str
+) -> None:
+    start(cluster, [environment_of(commit, tmp_path)] * 3)
     client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
-    over = threading.Event()
 
-    def count(key: int) -> None:
-        for number in itertools.count(1):
-            answer = client.request("POST", f"/counter/{key}/add", 1, idempotency_key=f"{key}-{number}")
-            assert (answer.status, answer.json()) == (200, number)
-            handler = ("greet", "call", "steps3")[number % 3]
-            answer = client.request("POST", f"/bench/{handler}", "Ada")
-            assert answer.json() == ("Ada" if handler == "steps3" else "Hello Ada"), answer
-            if over.wait(0.1):
-                return
-
-    schedule = ep.Schedule(name="hourly", service="bench", handler="greet", input=b'"ada"', every_ms=3_600_000)
-
-    def is_schedule_accepted() -> bool:
-        try:
-            admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
-        except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.FAILED_PRECONDITION:
-                raise
-            return False
-        return True
+    def add(name: str) -> list[int]:
+        return [client.request("POST", f"/counter/{key}/add", 1, idempotency_key=name).json() for key in range(KEYS)]
 
     with ExitStack() as stack:
         deploy(cluster, stack, "benchmarks.apps.standard", tmp_path / "app")
-        threads = stack.enter_context(ThreadPoolExecutor(KEYS))
-        stack.callback(over.set)
-        clients = [threads.submit(count, key) for key in range(KEYS)]
-        upgrade(cluster, 0)
-        admin = admin_pb2_grpc.AdminStub(stack.enter_context(grpc.insecure_channel(cluster.grpc[0])))
-        with pytest.raises(grpc.RpcError) as refused:
-            admin.PutSchedule(pb.PutScheduleRequest(schedule=schedule), timeout=30)
-        assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert "runs an earlier release" in str(refused.value.details())
-        upgrade(cluster, 1)
-        eventually(is_schedule_accepted, "the first node learns that the second was upgraded")
-        upgrade(cluster, 2)
-        over.set()
-        for each in clients:
-            each.result()
+        assert add("before") == [1] * KEYS
+        middle = cluster.nodes[1]  # It dials one peer, and is dialled by the other.
+        middle.stop()
+        middle.environment = {}
+        middle.start()
+        refusals = [outdated_release(name, PEER_FORMAT_MIN) for name in cluster.names[::2]]
+        eventually(lambda: all(each in middle.log.read_text() for each in refusals), "both are refused", SECONDS_MAX)
+        cluster.close()  # Killed nodes leave entries of the old format to apply.
+        start(cluster, [{}] * 3)
+        assert (add("before"), add("after")) == ([1] * KEYS, [2] * KEYS)
         check_replicas(cluster)

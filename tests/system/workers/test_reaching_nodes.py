@@ -15,7 +15,6 @@ from holdfast._worker import membership
 from holdfast._worker.dialer import Dialer
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import labelled, listed, soon, worker
-from tests.system.releases import SECOND, environment_of
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -186,20 +185,3 @@ async def test_a_worker_reaches_every_process_of_a_server(tmp_path):
             await soon(lambda: [len(each["nodes"]) for each in listed(node, "processes")] == [2], "two sessions")
     finally:
         await asyncio.to_thread(node.process.stop)
-
-
-@pytest.mark.long
-async def test_a_worker_waits_until_every_node_is_upgraded(tmp_path, caplog):
-    mixed = Cluster(tmp_path)
-    old = mixed.nodes[2]
-    old.environment = environment_of(SECOND, tmp_path)
-    try:
-        await asyncio.to_thread(mixed.start)
-        async with Endpoint([labelled("mixed", "a")], connect=mixed.grpc[0], version="mixed").running():
-            await until(lambda: "upgrade every node" in caplog.text)
-            await asyncio.to_thread(old.stop)
-            old.environment = {}
-            old.start()
-            await has_sessions(node_of(mixed, 0), "mixed", mixed.names)
-    finally:
-        mixed.close()

@@ -15,7 +15,6 @@ from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader,
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetPartitionPaused
-from holdfast_partition_processor.model.release import COMMAND_FORMATS
 from holdfast_proto import admin_pb2 as pb
 
 PAUSE_PARTITION, RESUME_PARTITION = "PausePartition", "ResumePartition"
@@ -59,7 +58,5 @@ async def set_partition_paused(node: AdminNode, request: bytes, *, paused: bool)
     processor = node.processors.get(partition)
     if processor is None:
         raise NotPartitionLeader(NotLeader(partition, None))
-    if not paused and processor.behind(COMMAND_FORMATS[SetPartitionPaused]):
-        return b""  # A partition of an earlier format can't be paused.
     reply = await submit_command(processor, lambda number: SetPartitionPaused(paused, number))
     return pb.ClusterPauseResponse(changed=[partition] if reply.outcome is Outcome.DONE else []).SerializeToString()

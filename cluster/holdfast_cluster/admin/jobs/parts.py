@@ -28,7 +28,7 @@ from holdfast_cluster.admin.jobs.messages import action_of, filter_of, item_mess
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.ingress.id_generator import IdGenerator
-from holdfast_cluster.routing.admin_error import NotUpgraded, Refused
+from holdfast_cluster.routing.admin_error import Refused
 from holdfast_cluster.security.caller import Caller
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
@@ -43,10 +43,8 @@ from holdfast_partition_processor.model.job import (
     JobItem,
     JobPart,
     JobProgress,
-    PutJob,
 )
 from holdfast_partition_processor.model.release import (
-    COMMAND_FORMATS,
     REPEATING_JOBS_FORMAT,
     RESET_FORMAT,
     UpgradeIncomplete,
@@ -152,8 +150,6 @@ class JobParts:
     async def _carry_out(self, processor: PartitionProcessor, step: Step) -> StepResult:
         match step:
             case ReadClock():
-                if behind := processor.behind(COMMAND_FORMATS[PutJob]):
-                    raise NotUpgraded(str(UpgradeIncomplete(behind)))
                 return StepResult(
                     time_ms=processor.clock_ms(),
                     knows_resets=not processor.behind(RESET_FORMAT),

@@ -4,7 +4,7 @@ A failure for one invocation, for example because it has completed or was purged
 are reported at the end.
 
 A filter or a long list of ids becomes a job on the server, which the command follows. A few ids are sent directly,
-which needs only their own partitions. So are all ids during a rolling upgrade, when the cluster has no jobs yet.
+which needs only their own partitions.
 """
 
 from __future__ import annotations
@@ -386,9 +386,6 @@ def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str
     try:
         results = future.result().invocations
     except grpc.RpcError as error:
-        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            _run_individually(node, operation, tally, ids)
-            return
         tally.failed += [(invocation_id, failure_of(error, node.address)) for invocation_id in ids]
         return
     for invocation_id, result in zip(ids, results, strict=True):
@@ -407,27 +404,6 @@ def _record_outcome(tally: Tally, invocation_id: str, outcome: int, new_id: str)
         tally.new_ids[invocation_id] = new_id
     appended = outcome == admin_pb2.InvocationResponse.APPENDED
     (tally.appended if appended else tally.done).append(invocation_id)
-
-
-def _run_individually(node: Connection, operation: Operation, tally: Tally, ids: list[str]) -> None:
-    """Send one request per invocation, for nodes of earlier releases during a rolling upgrade."""
-    import grpc
-
-    from holdfast_proto import admin_pb2
-
-    kind = admin_pb2.DESCRIPTOR.services_by_name["Admin"].methods_by_name[operation.rpc].input_type.name
-    method, request_type = getattr(node.admin, operation.rpc), getattr(admin_pb2, kind)
-    futures = [method.future(request_type(id=each, **operation.fields), timeout=REQUEST_SECONDS_MAX) for each in ids]
-    for invocation_id, future in zip(ids, futures, strict=True):
-        try:
-            done = future.result()
-        except grpc.RpcError as error:
-            tally.failed.append((invocation_id, failure_of(error, node.address)))
-            continue
-        if isinstance(done, admin_pb2.RestartInvocationResponse):
-            _record_outcome(tally, invocation_id, admin_pb2.InvocationResponse.DONE, done.invocation_id)
-        else:
-            _record_outcome(tally, invocation_id, done.outcome, "")
 
 
 def _report(operation: Operation, tally: Tally, as_json: bool) -> None:

@@ -50,6 +50,7 @@ nav:
   - Tutorials:
       - 1. Steps and failures: tutorial.md
       - 2. An order workflow: tutorial-workflow.md
+      - 3. Background jobs and production: tutorial-production.md
       - Quickstart: quickstart.md
       - Installation: installation.md
       - Node.js: nodejs.md
@@ -104,6 +105,12 @@ nav:
           - runbook.md
           - upgrading.md
   - Reference:
+      - handler-rules.md
+      - flow-rules.md
+      - deployment-rules.md
+      - integration-rules.md
+      - cluster-rules.md
+      - access-rules.md
       - api.md
       - commands.md
       - settings.md

@@ -37,7 +37,7 @@ class Trace:
     has_tie: bool = False
     """Two timers were due at once, so that either order is right."""
     has_failed_group_after_cancel: bool = False
-    """A deliberate difference, see docs/errors.md."""
+    """A deliberate difference, see docs/handler-rules.md."""
 
     @property
     def is_comparable(self) -> bool:

@@ -42,7 +42,7 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SignOnSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The keys of the file, which docs/sign-on.md describes."""
+    """The keys of the file, which docs/access-rules.md describes."""
 
     issuer: str
     audience: _Text | None = None

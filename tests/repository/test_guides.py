@@ -1,0 +1,135 @@
+"""The handlers in the guides do what the guides say."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+from datetime import timedelta
+from types import ModuleType
+
+import pytest
+
+from holdfast import TerminalError
+from holdfast.testing import Engine
+from tests.repository.documents import handlers
+from tests.repository.sources import ROOT
+
+
+def load(name: str) -> ModuleType:
+    module = ModuleType("__document__")
+    exec(compile(handlers(ROOT / "docs" / name), name, "exec", dont_inherit=True), vars(module))  # noqa: S102 - the repository's own text
+    return module
+
+
+async def test_steps() -> None:
+    page = load("steps.md")
+    async with Engine([page.orders]) as engine:
+        assert (await engine.call(page.pay, 500)).startswith("receipt for 500 cents")
+        assert await engine.call(page.pay_out, 500) == "wired 500 cents"
+        assert await engine.call(page.in_stock, "shoes") == 3
+
+
+async def test_errors() -> None:
+    page = load("errors.md")
+    async with Engine([page.orders]) as engine:
+        await engine.call(page.place, 500)
+        with pytest.raises(TerminalError, match="too cheap"):
+            await engine.call(page.place, 50)
+    assert page.reserved == ["shoes"]
+
+
+async def test_objects() -> None:
+    page = load("objects.md")
+    async with Engine([page.account, page.room]) as engine:
+        await asyncio.gather(*(engine.call(page.deposit["ada"], 1) for _ in range(10)))
+        assert await engine.call(page.balance["ada"]) == 10
+        assert await engine.call(page.post["lobby"], "hello") == ["hello"]
+
+
+async def test_workflows() -> None:
+    page = load("workflows.md")
+    async with Engine([page.signup]) as engine:
+        started = await engine.send(page.run["ada"], "ada@example.org")
+        await engine.call(page.click["ada"], "Ada")
+        assert await started.result() == "confirmed by Ada"
+        assert (await engine.send(page.run["ada"], "ada@example.org")).previously_accepted
+        await engine.advance("25h")
+        assert not (await engine.send(page.run["ada"], "ada@example.org")).previously_accepted
+
+
+async def test_calls(capsys: pytest.CaptureFixture[str]) -> None:
+    page = load("calls.md")
+    async with Engine([page.orders]) as engine:
+        await engine.call(page.place)
+        await engine.advance("8d")
+    assert capsys.readouterr().out.splitlines() == ["confirmed", "shipped", "how was it?"]
+
+
+async def test_time() -> None:
+    page = load("time.md")
+    async with Engine([page.orders]) as engine:
+        started = engine.now
+        await engine.call(page.remind, "Ada")
+        assert engine.now - started >= timedelta(days=3)
+
+
+async def test_awakeables(capsys: pytest.CaptureFixture[str]) -> None:
+    page = load("awakeables.md")
+    async with Engine([page.orders]) as engine:
+        waiting = await engine.send(page.confirm)
+        await engine.settle()
+        await engine.resolve_awakeable(capsys.readouterr().out.split()[-1], "yes")
+        assert await waiting.result() == "yes"
+        collecting = await engine.send(page.collect)
+        for item in ("tea", "that's all"):
+            await engine.signal(collecting.id, "items", item)
+        assert await collecting.result() == ["tea"]
+
+
+async def test_events() -> None:
+    page = load("events.md")
+    async with Engine([page.emails, page.orders]) as engine:
+        order = await engine.send(page.fulfil["o-17"])
+        published = await engine.publish(page.paid["o-17"], page.Payment(1200))
+        assert list(published.handlers) == ["emails/receipt"]
+        assert await order.result() == "shipped for 1200 cents"
+
+
+async def test_batching() -> None:
+    page = load("batching.md")
+    async with Engine([page.search]) as engine:
+        first = await engine.send(page.index, "home", "Hel")
+        assert await engine.call(page.index, "home", "Hello") == "indexed Hello"
+        with pytest.raises(TerminalError) as superseded:
+            await first.result()
+        assert superseded.value.code == 409
+        assert await engine.call(page.measure, "one") == 3
+
+
+async def test_long_lives() -> None:
+    page = load("long-lives.md")
+    async with Engine([page.agents]) as engine:
+        agent = await engine.send(page.remember, [])
+        for fact in ("bees", "kelp", "tides", "enough"):
+            await engine.signal(agent.id, "facts", fact)
+        assert await agent.result() == ["Bees", "Kelp", "Tides"]
+
+
+async def test_types_and_interceptors() -> None:
+    page = load("types.md")
+    async with Engine([page.orders], interceptors=[load("interceptors.md").Tenants()]) as engine:
+        assert await engine.call(page.total, [page.Order("a", 3)], headers={"x-tenant": "ada"}) == 3
+        with pytest.raises(TerminalError, match="x-tenant"):
+            await engine.call(page.total, [])
+
+
+async def test_webhooks() -> None:
+    page = load("webhooks.md")
+    form = b"user_name=ada&text=deploy&trigger_id=1"
+    signature = "v0=" + hmac.new(page.SECRET, b"v0:7:" + form, hashlib.sha256).hexdigest()
+    headers = {"x-slack-request-timestamp": "7", "x-slack-signature": signature}
+    async with Engine([page.hooks, page.commands]) as engine:
+        await engine.call(page.slack, form, headers=headers)
+        with pytest.raises(TerminalError, match="signature"):
+            await engine.call(page.slack, form + b"&more=1", headers=headers)

@@ -40,7 +40,7 @@ from holdfast_cluster.routing.messages import (
     Submit,
     Want,
 )
-from holdfast_cluster.routing.request import Request, RequestHolder
+from holdfast_cluster.routing.request import LeaderState, Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -80,8 +80,6 @@ RECEIPT_POLL_SECONDS_MIN = 0.002
 _WORKFLOW_RUN, _ACCEPTED = HandlerType.WORKFLOW_RUN, Outcome.ACCEPTED  # Enum members are slow to read.
 Administration = Callable[[str, bytes], Awaitable[bytes]]
 """Runs an admin RPC on a partition that this node leads. Raises AdminError."""
-HandlerRef = tuple[str, str, str]
-"""The deployment, service and handler of an invocation."""
 
 
 def refusal(error: IngressError) -> Refused:
@@ -89,13 +87,11 @@ def refusal(error: IngressError) -> Refused:
     return Refused(error.code, error.message, error.retry_after_seconds, error.invocation_id)
 
 
-class LocalLeader(RequestHolder):
-    """The adapter between requests and the processor of one local partition.
+_JOINED = LeaderState(joined=True)
 
-    `Request.state` is None if the request started its invocation, True if an earlier request did, and a `HandlerRef` if
-    the request only named the invocation. During a leadership check, and while it waits for admission, it is a unique
-    token, which reveals whether the request was dropped meanwhile; during an admin operation it is the task.
-    """
+
+class LocalLeader(RequestHolder):
+    """The adapter between requests and the processor of one local partition."""
 
     def __init__(
         self,
@@ -169,12 +165,12 @@ class LocalLeader(RequestHolder):
         """
         if self._admission is None or self._admission.try_admit(self.processor, command):
             return True
-        token = request.state = object()
+        token = request.state = LeaderState()
         self._admission.hold(self.processor, command, partial(self._submit_held, request, command, submit, token))
         return False
 
     def _submit_held(
-        self, request: Request, command: Invoke, submit: Callable[[Request, Invoke], None], token: object
+        self, request: Request, command: Invoke, submit: Callable[[Request, Invoke], None], token: LeaderState
     ) -> None:
         is_waiting = request.holder is self and request.state is token
         try:
@@ -210,8 +206,8 @@ class LocalLeader(RequestHolder):
         if request.number:
             self.processor.drop_request(request.number)
         self.processor.forget(request.id, request)
-        if isinstance(request.state, asyncio.Task):
-            request.state.cancel()
+        if request.state is not None and request.state.task is not None:
+            request.state.task.cancel()
 
     # ------------------------------------------------------------ calls
 
@@ -271,7 +267,7 @@ class LocalLeader(RequestHolder):
             message = "this idempotency key was used before, with another body; nothing was started"
             self._refuse(request, IngressError(422, message, invocation_id=request.id))
         elif isinstance(question, StartCall):
-            request.state = previously or None
+            request.state = _JOINED if previously else None
             request.on_submitted()
             self.processor.wait_for(request.id, request)
         else:
@@ -286,7 +282,7 @@ class LocalLeader(RequestHolder):
 
         Workflows answer whether they have started just after that, and their answers correct the stored receipt.
         """
-        token = request.state = object()
+        token = request.state = LeaderState()
         receipt = msgspec.json.decode(reply.detail, type=Receipt)
 
         def respond(waited_seconds: float = 0.0) -> None:
@@ -307,10 +303,10 @@ class LocalLeader(RequestHolder):
     def completed(self, request: Request, result: InvocationCompleted) -> None:
         """Respond with the result of the invocation that the request waits for."""
         state = request.state
-        if isinstance(state, tuple):
+        if state is not None and state.ran is not None:
             expires_ms = _expires_ms(self.processor.invocation(request.id))
-            self._answer(request, Result(result.value, result.failure, expires_ms=expires_ms, ran=state))
-        elif state:
+            self._answer(request, Result(result.value, result.failure, expires_ms=expires_ms, ran=state.ran))
+        elif state is not None and state.joined:
             expires_ms = _expires_ms(self.processor.invocation(request.id))
             self._answer(request, Result(result.value, result.failure, True, expires_ms))
         else:
@@ -327,7 +323,7 @@ class LocalLeader(RequestHolder):
 
     def _confirm(self, request: Request, then: Callable[[], None]) -> None:
         """Call ``then`` once leadership is confirmed and the tables are up to date. Raises LogError."""
-        token = request.state = object()
+        token = request.state = LeaderState()
 
         def confirmed(error: LogError | None) -> None:
             if request.holder is not self or request.state is not token:
@@ -354,7 +350,8 @@ class LocalLeader(RequestHolder):
         if want is Want.EXISTENCE:
             self._answer(request, Accepted(previously=True, stage=_STAGES.get(row.status, "started")))
             return
-        ran = request.state = (row.deployment, row.target.service, row.target.handler)
+        ran = (row.deployment, row.target.service, row.target.handler)
+        request.state = LeaderState(ran=ran)
         result = self.processor.result(request.id)
         if result is not None:
             self._answer(request, Result(result.value, result.failure, True, _expires_ms(row), ran))
@@ -402,7 +399,8 @@ class LocalLeader(RequestHolder):
     # ------------------------------------------------------------ operators
 
     def _administer(self, request: Request, question: Administer) -> None:
-        request.state = asyncio.get_running_loop().create_task(self._run_admin_rpc(request, question))
+        task = asyncio.get_running_loop().create_task(self._run_admin_rpc(request, question))
+        request.state = LeaderState(task=task)
 
     async def _run_admin_rpc(self, request: Request, question: Administer) -> None:
         answer: Answer

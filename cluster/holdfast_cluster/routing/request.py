@@ -11,9 +11,30 @@ When this node leads, the request itself is registered with the processor as a `
 
 from __future__ import annotations
 
+import asyncio
+
+import msgspec
+
 from holdfast_cluster.routing.messages import Answer, Question
 from holdfast_log.types import LogError, LogFull
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
+
+HandlerRef = tuple[str, str, str]
+"""The deployment, service and handler of an invocation."""
+
+
+class LeaderState(msgspec.Struct, frozen=True):
+    """What the local leader remembers about a waiting request.
+
+    Each wait for a callback gets a new instance, whose identity reveals whether the request was resent meanwhile.
+    """
+
+    joined: bool = False
+    """Whether an earlier request started the invocation that this one asked to start."""
+    ran: HandlerRef | None = None
+    """Set if the request only named the invocation."""
+    task: asyncio.Task[None] | None = None
+    """Runs the request's admin operation."""
 
 
 class RequestHolder:
@@ -51,8 +72,8 @@ class Request:
     holder: RequestHolder | None = None
     number: int
     """The number by which `holder` identifies the request."""
-    state: object = None
-    """Private state of `holder` for this request."""
+    state: LeaderState | None = None
+    """None for a call that started its invocation, so that the hot path allocates nothing."""
 
     def answered(self, answer: Answer) -> None:
         """Receive the answer. This may be called from inside `Router.ask`."""

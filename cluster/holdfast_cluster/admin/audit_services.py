@@ -9,10 +9,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import msgspec
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.security.caller import Caller
@@ -25,8 +24,7 @@ from holdfast_proto.namespaces import qualify
 
 logger = logging.getLogger(__name__)
 
-FIND_SERVICES = "FindServices"
-"""The name of the request between nodes."""
+FIND_SERVICES = NodeMethod("FindServices", as_msgpack(list[bytes]), as_msgpack(dict[bytes, str]))
 SECONDS_MAX = 3.0
 """Enough for an election. After that the request goes ahead, and its record names no service."""
 IDS_MAX = 1_000
@@ -79,9 +77,9 @@ class ServiceFinder:
         found = await self._look_up(list(decoded.values()))
         return {text: found[raw] for text, raw in decoded.items() if raw in found and caller.covers(found[raw])}
 
-    async def serve(self, request: bytes) -> bytes:
+    async def serve(self, ids: list[bytes]) -> dict[bytes, str]:
         """Handle FIND_SERVICES."""
-        return msgspec.msgpack.encode(self._read(msgspec.msgpack.decode(request, type=list[bytes])))
+        return self._read(ids)
 
     async def _look_up(self, ids: list[bytes]) -> dict[bytes, str]:
         """Read the local replicas, and ask the leaders for the rest."""
@@ -90,13 +88,12 @@ class ServiceFinder:
             missing[router.partition_of(id)].append(id)
 
         async def ask(partition: int) -> None:
-            request = msgspec.msgpack.encode(missing[partition])
             try:
-                response = await at_leader(router, partition, FIND_SERVICES, request, seconds_max=SECONDS_MAX)
+                response = await FIND_SERVICES.at_leader(router, partition, missing[partition], seconds_max=SECONDS_MAX)
             except AdminError as error:
                 logger.debug("an audit record will lack its service: %s", error.message)
             else:
-                found.update(msgspec.msgpack.decode(response, type=dict[bytes, str]))
+                found.update(response)
 
         await asyncio.gather(*map(ask, missing))
         return found

@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, Refused
 from holdfast_log.runtime.disk import FileDisk
@@ -42,8 +42,7 @@ from holdfast_partition_processor.model.audit import (
 
 logger = logging.getLogger(__name__)
 
-STORE_AUDIT = "StoreAudit"
-"""The name of the request between nodes."""
+STORE_AUDIT = NodeMethod("StoreAudit", as_msgpack(tuple[AuditRecord, ...]), NOTHING)
 PENDING_FILE = "audit.pending"
 PENDING_MAX = 10_000
 PENDING_REFUSALS_MAX = 2_000
@@ -122,11 +121,9 @@ class AuditTable:
         if last in self._pending:
             await asyncio.shield(self._save())
 
-    async def serve(self, request: bytes) -> bytes:
+    async def serve(self, records: tuple[AuditRecord, ...]) -> None:
         """Handle STORE_AUDIT. Raises AdminError."""
-        records = msgspec.msgpack.decode(request, type=tuple[AuditRecord, ...])
         await self._submit(self._node.processors[CATALOG_PARTITION], records)
-        return b""
 
     def _enqueue(self, record: AuditRecord) -> None:
         self._pending[record.id] = record
@@ -168,8 +165,7 @@ class AuditTable:
         if router.alone:
             await self._submit(self._node.processors[CATALOG_PARTITION], records)
         else:
-            request = msgspec.msgpack.encode(records)
-            await at_leader(router, CATALOG_PARTITION, STORE_AUDIT, request, seconds_max=STORE_SECONDS_MAX)
+            await STORE_AUDIT.at_leader(router, CATALOG_PARTITION, records, seconds_max=STORE_SECONDS_MAX)
 
     async def _submit(self, processor: PartitionProcessor, records: tuple[AuditRecord, ...]) -> Outcome:
         def command(number: int) -> RecordAudit:

@@ -17,6 +17,7 @@ import grpc
 import msgspec
 
 from holdfast_cluster.admin.leader_requests import error_from_refusal
+from holdfast_cluster.admin.node_methods import NodeMethod, RequestT, ResponseT
 from holdfast_cluster.coordination.metadata import Metadata, NodeState
 from holdfast_cluster.metrics.attention import Attention
 from holdfast_cluster.metrics.history import History
@@ -102,6 +103,10 @@ class NodeRequests:
         self._tasks: set[asyncio.Task[None]] = set()
         links.listen(Channel.ADMINISTRATION, self)
 
+    async def call(self, node: str, method: NodeMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Run a method that concerns no particular partition on another node. Raises AdminError."""
+        return method.response.decode(await self.ask(node, 0, method.name, method.request.encode(request)))
+
     async def ask(self, node: str, partition: int, method: str, request: bytes) -> bytes:
         """Run a method on another node and return the serialized response. Raises AdminError."""
         number = next(self._numbers)
@@ -168,8 +173,13 @@ ANSWER_SECONDS_MAX = 2.0
 
 
 async def ask_other_nodes(
-    node: AdminNode, others: NodeRequests | None, method: str, request: bytes = b"", *, server: str = ""
-) -> dict[str, bytes | None]:
+    node: AdminNode,
+    others: NodeRequests | None,
+    method: NodeMethod[RequestT, ResponseT],
+    request: RequestT,
+    *,
+    server: str = "",
+) -> dict[str, ResponseT | None]:
     """Run a method on all other nodes, or only on the processes of ``server``, and return the responses by node name.
 
     The response is None for a node that does not respond or does not have the method. ``others`` is None in a cluster
@@ -180,10 +190,10 @@ async def ask_other_nodes(
     rows = [row for row in node.metadata.view.nodes.values() if row.name != node.name]
     names = [row.name for row in rows if row.state is not NodeState.REMOVED and server in ("", server_of(row.name))]
 
-    async def ask(name: str) -> bytes | None:
+    async def ask(name: str) -> ResponseT | None:
         try:
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                return await others.ask(name, 0, method, request)
+                return await others.call(name, method, request)
         except (AdminError, TimeoutError):
             return None
 

@@ -72,6 +72,7 @@ from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, 
 from holdfast_cluster.admin.limits import pause_service, resume_service, set_limit
 from holdfast_cluster.admin.namespaces.rpcs import NamespaceRpcs
 from holdfast_cluster.admin.namespaces.steps import NAMESPACE_STEP, NamespaceSteps
+from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import check_started
 from holdfast_cluster.admin.operations import (
     Audit,
@@ -114,7 +115,9 @@ from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
-STEER_BATCH = "SteerTogether"
+STEER_BATCH = NodeMethod(
+    "SteerTogether", as_protobuf(pb.SteerInvocationsRequest), as_protobuf(pb.SteerInvocationsResponse)
+)
 REMOTE_CHANGE_SECONDS = 3.0
 """How often the change mark advances on a node that does not host every partition."""
 
@@ -179,25 +182,25 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         self.erasures = ErasureTracker(node, config, self.audit)
         job_parts = JobParts(node, self._new_id)
         super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
-        self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            COUNT_INVOCATIONS: partial(answer_count, node),
-            ASK_ABOUT_WAITS: partial(serve_question, node),
+        self.internal_methods: Handlers = {
+            **COUNT_INVOCATIONS.served_by(partial(answer_count, node)),
+            **ASK_ABOUT_WAITS.served_by(partial(serve_question, node)),
             EXPLAIN: self.explain_to_earlier_release,
-            namespace_rules.CHECK_NAMESPACES: partial(namespace_rules.serve_check, node),
-            STATUS_OF_NODE: self._serve_status,
-            TROUBLES_OF_NODE: self._serve_troubles,
+            **namespace_rules.CHECK_NAMESPACES.served_by(partial(namespace_rules.serve_check, node)),
+            **STATUS_OF_NODE.served_by(self._serve_status),
+            **TROUBLES_OF_NODE.served_by(self._serve_troubles),
             **node.backup_admin.between_nodes,
-            HISTORY_OF_NODE: self._serve_history,
-            WORKERS_OF_NODE: self._serve_workers,
-            STEER_BATCH: self._serve_steer_batch,
-            JOB_STEP: job_parts.serve,
-            NAMESPACE_STEP: NamespaceSteps(node).serve,
-            CHANGE_JOB: self.serve_job_change,
-            STORE_AUDIT: self.audit_table.serve,
-            FIND_SERVICES: services.serve,
+            **HISTORY_OF_NODE.served_by(self._serve_history),
+            **WORKERS_OF_NODE.served_by(self._serve_workers),
+            **STEER_BATCH.served_by(self._serve_steer_batch),
+            **JOB_STEP.served_by(job_parts.serve),
+            **NAMESPACE_STEP.served_by(NamespaceSteps(node).serve),
+            **CHANGE_JOB.served_by(self.serve_job_change),
+            **STORE_AUDIT.served_by(self.audit_table.serve),
+            **FIND_SERVICES.served_by(services.serve),
             **self.erasures.internal_methods,
-            PAUSE_PARTITION: partial(set_partition_paused, node, paused=True),
-            RESUME_PARTITION: partial(set_partition_paused, node, paused=False),
+            **PAUSE_PARTITION.served_by(partial(set_partition_paused, node, paused=True)),
+            **RESUME_PARTITION.served_by(partial(set_partition_paused, node, paused=False)),
         }
         """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
         self.query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries
@@ -322,14 +325,12 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         """Run a bulk request for the invocations of one partition on that partition's leader. Raises AdminError."""
         if self._node.router.alone:
             return await steer_batch(self._node.processors[partition], self._node.invokers.get(partition), request)
-        response = await at_leader(self._node.router, partition, STEER_BATCH, request.SerializeToString())
-        return pb.SteerInvocationsResponse.FromString(response)
+        return await STEER_BATCH.at_leader(self._node.router, partition, request)
 
-    async def _serve_steer_batch(self, request: bytes) -> bytes:
-        batch = pb.SteerInvocationsRequest.FromString(request)
+    async def _serve_steer_batch(self, batch: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
         _, partition = self._locate(batch.ids[0])
         invoker = self._node.invokers.get(partition.partition)
-        return (await steer_batch(partition, invoker, batch)).SerializeToString()
+        return await steer_batch(partition, invoker, batch)
 
     # ------------------------------------------------------------ state
 
@@ -672,8 +673,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def history(self, minutes: int, caller: Caller) -> ClusterHistory:
         return await cluster_history(self._node, self._node.maintenance.others, minutes, caller)
 
-    async def _serve_history(self, request: bytes) -> bytes:
-        return self._node.history.encoded(int(request))
+    async def _serve_history(self, minutes: int) -> bytes:
+        return self._node.history.encoded(minutes)
 
     def change_mark(self) -> str:
         """Return a string that changes whenever this node observes a change in the cluster.
@@ -687,11 +688,11 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         alive = 0 if metadata is None else sum(row.alive for row in metadata.view.nodes.values())
         return "-".join((*parts, f"{led}.{alive}.{unseen}"))
 
-    async def _serve_status(self, _: bytes) -> bytes:
-        return local_status(self._node).SerializeToString()
+    async def _serve_status(self, _: None) -> pb.StatusResponse:
+        return local_status(self._node)
 
-    async def _serve_troubles(self, _: bytes) -> bytes:
-        return local_troubles(self._node).SerializeToString()
+    async def _serve_troubles(self, _: None) -> pb.ListTroublesResponse:
+        return local_troubles(self._node)
 
     async def _confirmed_partitions(self) -> dict[int, PartitionProcessor]:
         """Return the local partitions that are confirmed to contain everything that has been acknowledged."""

@@ -77,10 +77,10 @@ from holdfast_cluster.security.guards import guard_http
 from holdfast_cluster.security.permissions import Permission
 from holdfast_cluster.security.security import open_security
 from holdfast_cluster.security.sessions import Sessions
-from holdfast_cluster.sql.query import NEWEST_INVOCATIONS, OLDER_INVOCATIONS, READ_ROWS, Queries
+from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.ui.pages import Pages
 from holdfast_cluster.ui.sign_in import SignIn
-from holdfast_cluster.workers.grpc_api import REGISTER_WORKER, WorkersServicer
+from holdfast_cluster.workers.grpc_api import REGISTER_IN_NAMESPACE, REGISTER_WORKER, WorkersServicer
 from holdfast_cluster.workers.relay import Relay
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
@@ -110,7 +110,7 @@ from holdfast_partition_processor.model.release import WORKER_ROSTER_FORMAT
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
-from holdfast_proto.namespaces import METHOD_SUFFIX, namespace_of
+from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.session import Limits
 from holdfast_proto.text import format_address
 
@@ -216,17 +216,15 @@ class Node:
             config.invoker.protocol_max,
         )
         administration.query = self.queries.answer
-        administration.internal_methods[SIGNING_KEY] = signing_key.serve
-        administration.internal_methods[READ_ROWS] = self.queries.serve_rows
-        administration.internal_methods[NEWEST_INVOCATIONS] = self.queries.serve_newest
-        administration.internal_methods[OLDER_INVOCATIONS] = self.queries.serve_older
+        administration.internal_methods |= SIGNING_KEY.served_by(signing_key.serve)
+        administration.internal_methods |= self.queries.internal_methods
         self._workers = WorkersServicer(self, tokens, administration.audit)
-        for method in (REGISTER_WORKER, REGISTER_WORKER + METHOD_SUFFIX):
-            administration.internal_methods[method] = self._workers.register_at_leader
+        for method in (REGISTER_WORKER, REGISTER_IN_NAMESPACE):
+            administration.internal_methods |= method.served_by(self._workers.register_at_leader)
         self._versions = VersionKeeper(
             self, self.deployment_admin, lambda: self.maintenance.others, config.workers, clock_ms
         )
-        administration.internal_methods[SERVED_VERSIONS] = self._versions.serve
+        administration.internal_methods |= SERVED_VERSIONS.served_by(self._versions.serve)
         self._internal_methods = administration.internal_methods
         self._siblings = None if process is None else SiblingStatus(self, process)
         if self._siblings is not None:
@@ -251,7 +249,7 @@ class Node:
         self._session_sharing: SessionSharing | None = None
         if ui_sessions is not None:
             self._session_sharing = SessionSharing(ui_sessions, self.router, signing_key, Path(config.node.data_dir))
-            self._internal_methods[SHARE_SESSIONS] = self._session_sharing.serve
+            self._internal_methods |= SHARE_SESSIONS.served_by(self._session_sharing.serve)
         sign_in = SignIn(
             ui_sessions,
             self.security.provider,

@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import (
     AdminError,
@@ -74,10 +74,11 @@ from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
 
-READ_ROWS = "ReadRows"
-NEWEST_INVOCATIONS = "NewestInvocations"
-OLDER_INVOCATIONS = "OlderInvocations"
-"""The names of the requests that nodes send each other for queries, in addition to the Admin service's rpcs."""
+READ_ROWS = NodeMethod("ReadRows", as_msgpack(tuple[int, Scan]), as_msgpack(Page))
+NEWEST_INVOCATIONS = NodeMethod(
+    "NewestInvocations", as_msgpack(tuple[int, int]), as_msgpack(tuple[int, list[Creation]])
+)
+OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
 SECONDS_MAX = 15.0
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
@@ -164,10 +165,16 @@ class Queries:
 
         return await self.run(request.statement, encoded, caller)
 
+    @property
+    def internal_methods(self) -> Handlers:
+        # Pages are large, so their handlers encode them in the thread that reads them.
+        pages: Handlers = {READ_ROWS.name: self.serve_rows, OLDER_INVOCATIONS.name: self.serve_older}
+        return pages | NEWEST_INVOCATIONS.served_by(self.serve_newest)
+
     async def serve_rows(self, request: bytes) -> bytes:
         """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
         try:
-            number, scan = msgspec.msgpack.decode(request, type=tuple[int, Scan])
+            number, scan = READ_ROWS.request.decode(request)
             known = (
                 {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT, OWNER} if scan.table in ROWS else set()
             )
@@ -179,35 +186,30 @@ class Queries:
             raise InvalidRequest(f"this release does not know all columns of {scan.table[:80]}")
         part = await self.open(number, scan)
         return await read_in_thread(
-            part.view, lambda: msgspec.msgpack.encode(read_page(part, scan)), self._peer_threads
+            part.view, lambda: READ_ROWS.response.encode(read_page(part, scan)), self._peer_threads
         )
 
-    async def serve_newest(self, request: bytes) -> bytes:
+    async def serve_newest(self, request: tuple[int, int]) -> tuple[int, list[Creation]]:
         """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
-        number, limit = msgspec.msgpack.decode(request, type=tuple[int, int])
+        number, limit = request
         await self._confirmed(number)
-        return msgspec.msgpack.encode(self._node.stalled[number].recent.newest(limit))
+        return self._node.stalled[number].recent.newest(limit)
 
     async def serve_older(self, request: bytes) -> bytes:
         """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
-        number, decoded = msgspec.msgpack.decode(request, type=tuple[int, TimeOrderRequest])
+        number, decoded = OLDER_INVOCATIONS.request.decode(request)
         part = await self.open(number)
         return await read_in_thread(
-            part.view, lambda: msgspec.msgpack.encode(read_time_order_page(part, decoded)), self._peer_threads
+            part.view,
+            lambda: OLDER_INVOCATIONS.response.encode(read_time_order_page(part, decoded)),
+            self._peer_threads,
         )
 
     async def fetch_remote_older(self, number: int, request: TimeOrderRequest) -> TimeOrderPage:
         """Send OLDER_INVOCATIONS to a partition's leader. Raises AdminError."""
-        encoded_request = msgspec.msgpack.encode((number, request))
-        answer = await at_leader(
-            self._node.router,
-            number,
-            OLDER_INVOCATIONS,
-            encoded_request,
-            waits_for_majority=False,
-            seconds_max=RESPONSE_SECONDS_MAX,
+        return await OLDER_INVOCATIONS.at_leader(
+            self._node.router, number, (number, request), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
         )
-        return msgspec.msgpack.decode(answer, type=TimeOrderPage)
 
     async def newest(self, limit: int) -> tuple[int, set[Creation]]:
         """Return a time, and recent invocations of all partitions that are complete after it. Raises AdminError."""
@@ -216,16 +218,9 @@ class Queries:
             if self.leads(number):
                 await self._confirmed(number)
                 return self._node.stalled[number].recent.newest(limit)
-            request = msgspec.msgpack.encode((number, limit))
-            answer = await at_leader(
-                self._node.router,
-                number,
-                NEWEST_INVOCATIONS,
-                request,
-                waits_for_majority=False,
-                seconds_max=RESPONSE_SECONDS_MAX,
+            return await NEWEST_INVOCATIONS.at_leader(
+                self._node.router, number, (number, limit), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
             )
-            return msgspec.msgpack.decode(answer, type=tuple[int, list[Creation]])
 
         if not self._node.router.ready:
             raise Unavailable("a partition has no leader")  # The scan that follows waits for the leader.
@@ -265,11 +260,9 @@ class Queries:
 
     async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
         """Fetch a page from a partition's leader. Raises AdminError."""
-        request = msgspec.msgpack.encode((number, scan))
-        answer = await at_leader(
-            self._node.router, number, READ_ROWS, request, waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
+        return await READ_ROWS.at_leader(
+            self._node.router, number, (number, scan), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
         )
-        return msgspec.msgpack.decode(answer, type=Page)
 
     async def cluster(self) -> pb.ClusterStatus:
         return await self._cluster()

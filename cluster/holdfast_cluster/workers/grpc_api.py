@@ -22,7 +22,8 @@ import msgspec
 
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
-from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
+from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.coordination.metadata import NodeState
 from holdfast_cluster.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
@@ -49,13 +50,24 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import worker_pb2 as pb
 from holdfast_proto import workers
-from holdfast_proto.namespaces import display_name, local_name, local_text, method_path, namespace_of, qualify
+from holdfast_proto.namespaces import (
+    METHOD_SUFFIX,
+    display_name,
+    local_name,
+    local_text,
+    namespace_of,
+    qualify,
+)
 from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
 
-REGISTER_WORKER = "RegisterWorker"
+REGISTER_WORKER = NodeMethod("RegisterWorker", as_protobuf(pb.RegisterRequest), as_protobuf(pb.RegisterResponse))
 """The internal method that runs a registration on the leader of the catalog's partition."""
+REGISTER_IN_NAMESPACE = NodeMethod(
+    REGISTER_WORKER.name + METHOD_SUFFIX, REGISTER_WORKER.request, REGISTER_WORKER.response
+)
+"""The same under another name, which a release without namespaces refuses."""
 CATCH_UP_SECONDS_MAX = 5.0
 TOKEN_CHECK_SECONDS = 2.0
 """How often the token of an open session is checked again, so that revoking it disconnects the worker."""
@@ -177,17 +189,18 @@ class WorkersServicer:
         await self._authorize(context, [qualify(namespace, service.name) for service in request.manifest.services])
         caller, audited = grpc_caller().name, pb.RegisterRequest(version=request.version)
         names = [qualify(namespace, service.name) for service in request.manifest.services]
-        record = audit.Audited(grpc_caller(), REGISTER_WORKER, audited, names[0] if len(names) == 1 else "")
+        record = audit.Audited(grpc_caller(), REGISTER_WORKER.name, audited, names[0] if len(names) == 1 else "")
         try:
             if (size := request.manifest.ByteSize()) > MANIFEST_BYTES_MAX:
                 raise InvalidRequest(f"the manifest has {size} bytes, the limit is {MANIFEST_BYTES_MAX}")
             request.token_services[:] = grpc_caller().services or ()
             request.version = qualify(namespace, request.version)  # It tells the leader the namespace.
-            router, serialized = self._node.router, request.SerializeToString()
+            router = self._node.router
             if router.alone:
-                answer = await self.register_at_leader(serialized)
+                response = await self.register_at_leader(request)
             else:
-                answer = await at_leader(router, CATALOG_PARTITION, method_path(REGISTER_WORKER, namespace), serialized)
+                method = REGISTER_IN_NAMESPACE if namespace else REGISTER_WORKER
+                response = await method.at_leader(router, CATALOG_PARTITION, request)
         except EarlierRelease as error:
             await _abort(context, NotUpgraded.status, error.message)
         except AdminError as error:
@@ -199,7 +212,6 @@ class WorkersServicer:
                 )
             self._audit.failed(record, error.status, message)
             await _abort(context, error.status, message)
-        response = pb.RegisterResponse.FromString(answer)
         if response.created:
             self._audit.done(record)
             await self._audit.flush()
@@ -228,9 +240,8 @@ class WorkersServicer:
         except TimeoutError:
             await _abort(context, grpc.StatusCode.UNAVAILABLE, f"{node.name} can't reach the catalog's leader")
 
-    async def register_at_leader(self, serialized: bytes) -> bytes:
+    async def register_at_leader(self, request: pb.RegisterRequest) -> pb.RegisterResponse:
         """Serve a RegisterRequest as the leader of the catalog's partition. Raises AdminError."""
-        request = pb.RegisterRequest.FromString(serialized)
         namespace = namespace_of(request.version)
         try:
             workers.check_version(local_name(request.version))
@@ -258,7 +269,7 @@ class WorkersServicer:
             share=deployment.use.share,
             warnings=[local_text(namespace, warning) for warning in warnings if warning],
             schedule_inputs=schedule_inputs(deployment.services),
-        ).SerializeToString()
+        )
 
     def _has_workers(self, deployment: Deployment) -> bool:
         return any(not each.peer_is_draining for each in self._node.sessions.connected(deployment.address)[0])

@@ -13,7 +13,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
-from holdfast_cluster.admin.cluster.backup import BACKUP_OF_NODE
 from holdfast_cluster.backup import read_back, recorder, snapshot_sources
 from holdfast_cluster.backup.archive import open_store
 from holdfast_cluster.backup.log_reader import format_time
@@ -22,7 +21,6 @@ from holdfast_cluster.backup.record import RECORDS_KEPT
 from holdfast_cluster.cli.cluster import backup as backup_commands
 from holdfast_cluster.config.loading import load
 from holdfast_cluster.node.node import Node, clock_ms
-from holdfast_proto import admin_pb2 as pb
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.waiting import until
 
@@ -117,12 +115,12 @@ async def test_the_status_leaves_out_the_times_of_the_record_whose_snapshots_hav
         await flush(node)
         await until(lambda: node.metadata.controller)  # The command exits with 1 until a node coordinates.
         assert (await site.run("cluster", "status", *address(node))).exit_code == 0
-        report = pb.BackupStatus.FromString(await node.backup_admin.between_nodes[BACKUP_OF_NODE](b""))
+        report = await node.backup_admin._status_here(None)
 
         async def status_if_oldest_snapshot_is_of(time_ms):
             report.groups[0].oldest_snapshot_ms = time_ms
-            answer = AsyncMock(return_value=report.SerializeToString())
-            monkeypatch.setitem(node.backup_admin.between_nodes, BACKUP_OF_NODE, answer)
+            answer = AsyncMock(return_value=report)
+            monkeypatch.setattr(node.backup_admin, "_status_here", answer)
             return await node.backup_admin.status()
 
         until_ms = report.restorable_until_ms = report.restorable_until_ms + 1_000

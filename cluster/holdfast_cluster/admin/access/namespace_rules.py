@@ -11,7 +11,8 @@ from google.protobuf.message import Message
 
 from holdfast_cluster.admin.access.restrictions import RestrictedCall, confine_trouble, retain
 from holdfast_cluster.admin.deployments.registry import unknown_deployment
-from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
+from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import Forbidden, InvalidRequest, NotUpgraded
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -19,8 +20,8 @@ from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, Upgrad
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import NAMESPACE_HEADER, namespace_of
 
-CHECK_NAMESPACES = "CheckNamespaces"
-"""The name of the request with which a node asks the leader of partition 0 whether all nodes know namespaces."""
+CHECK_NAMESPACES = NodeMethod("CheckNamespaces", NOTHING, NOTHING)
+"""The method with which a node asks the leader of partition 0 whether all nodes know namespaces."""
 
 
 async def check_upgraded(node: AdminNode) -> None:
@@ -28,16 +29,15 @@ async def check_upgraded(node: AdminNode) -> None:
     if node.router.alone or node.catalog.namespace_names:
         return
     try:
-        await at_leader(node.router, CATALOG_PARTITION, CHECK_NAMESPACES, b"")
+        await CHECK_NAMESPACES.at_leader(node.router, CATALOG_PARTITION, None)
     except EarlierRelease as error:
         raise NotUpgraded(error.message) from None
 
 
-async def serve_check(node: AdminNode, _: bytes) -> bytes:
+async def serve_check(node: AdminNode, _: None) -> None:
     """Handle CHECK_NAMESPACES."""
     if behind := node.processors[CATALOG_PARTITION].behind(NAMESPACES_FORMAT):
         raise NotUpgraded(str(UpgradeIncomplete(behind)))
-    return b""
 
 
 async def by_name(call: RestrictedCall, request: Message) -> Any:

@@ -11,10 +11,8 @@ import hmac
 import logging
 from pathlib import Path
 
-import msgspec
-
 from holdfast_cluster.admin.access.signing_key import FETCH_SECONDS_MAX, SigningKey
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_json
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.routing.router import Router
 from holdfast_cluster.security.private_files import read_saved, save
@@ -23,7 +21,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 
 logger = logging.getLogger(__name__)
 
-SHARE_SESSIONS = "ShareSessions"
+SHARE_SESSIONS = NodeMethod("ShareSessions", as_json(SharedState), as_json(SharedState))
 """The internal method that takes and returns a `SharedState` without its key."""
 FILE = "sessions.json"
 INTERVAL_SECONDS = 2.0
@@ -53,8 +51,8 @@ class SessionSharing:
             await asyncio.wait([self._task])
             await self._save()
 
-    async def serve(self, request: bytes) -> bytes:
-        self._sessions.merge(msgspec.json.decode(request, type=SharedState))
+    async def serve(self, request: SharedState) -> SharedState:
+        self._sessions.merge(request)
         return self._signed_out()
 
     async def _run(self) -> None:
@@ -68,13 +66,13 @@ class SessionSharing:
 
     async def _exchange(self) -> None:
         self._sessions.merge(SharedState(key=hmac.digest(await self._signing_key.get(), b"sessions", "sha256")))
-        response = await at_leader(
-            self._router, CATALOG_PARTITION, SHARE_SESSIONS, self._signed_out(), seconds_max=FETCH_SECONDS_MAX
+        response = await SHARE_SESSIONS.at_leader(
+            self._router, CATALOG_PARTITION, self._signed_out(), seconds_max=FETCH_SECONDS_MAX
         )
-        self._sessions.merge(msgspec.json.decode(response, type=SharedState))
+        self._sessions.merge(response)
 
-    def _signed_out(self) -> bytes:
-        return msgspec.json.encode(SharedState(signed_out=self._sessions.shared.signed_out))
+    def _signed_out(self) -> SharedState:
+        return SharedState(signed_out=self._sessions.shared.signed_out)
 
     async def _save(self) -> None:
         async with self._saving:

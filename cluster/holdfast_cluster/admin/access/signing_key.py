@@ -10,13 +10,13 @@ import asyncio
 import secrets
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, NodeMethod
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 
-SIGNING_KEY = "SigningKey"
+SIGNING_KEY = NodeMethod("SigningKey", NOTHING, BYTES)
 """The internal method that returns the key."""
 DOCUMENT = "security/signing-key"
 KEY_BYTES = 32
@@ -33,10 +33,10 @@ class SigningKey:
         """Return the key. It never changes, so a node fetches it only once. Raises AdminError."""
         if self._key is None:
             router = self._node.router
-            self._key = await at_leader(router, CATALOG_PARTITION, SIGNING_KEY, b"", seconds_max=FETCH_SECONDS_MAX)
+            self._key = await SIGNING_KEY.at_leader(router, CATALOG_PARTITION, None, seconds_max=FETCH_SECONDS_MAX)
         return self._key
 
-    async def serve(self, _: bytes) -> bytes:
+    async def serve(self, _: None) -> bytes:
         """Return the key as the leader of partition 0. Raises AdminError."""
         async with self._creating:
             if (key := self._stored()) is None:

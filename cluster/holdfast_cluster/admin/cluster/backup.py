@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from hashlib import sha256
 
-import msgspec
-
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, TEXT, Handlers, NodeMethod, as_msgpack, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.backup.node_backup import ANSWER_SECONDS_MAX, NodeBackup
 from holdfast_cluster.backup.object_store import BackupError
@@ -25,8 +23,10 @@ from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
 from holdfast_proto import admin_pb2 as pb
 
-ARCHIVE_NAME, BACKUP_OF_NODE, FLUSH_BACKUP_OF_NODE = "ArchiveName", "BackupOfNode", "FlushBackupOfNode"
-BACKUP_INQUIRY = "BackupInquiry"
+ARCHIVE_NAME = NodeMethod("ArchiveName", NOTHING, TEXT)
+BACKUP_OF_NODE = NodeMethod("BackupOfNode", NOTHING, as_protobuf(pb.BackupStatus))
+FLUSH_BACKUP_OF_NODE = NodeMethod("FlushBackupOfNode", BYTES, as_protobuf(pb.BackupStatus))
+BACKUP_INQUIRY = NodeMethod("BackupInquiry", as_msgpack(Inquiry), as_msgpack(Answer))
 
 FLUSH_REQUEST_SECONDS_MAX = 3.0
 """Time after which a request returns incomplete, so that the caller can check its own deadline."""
@@ -35,15 +35,15 @@ FLUSH_REQUEST_SECONDS_MAX = 3.0
 async def ask_archive_name(router: Router) -> str:
     """Return the name of the cluster's archive, from the leader of partition 0. Raises BackupError."""
     try:
-        return (await at_leader(router, CATALOG_PARTITION, ARCHIVE_NAME, b"")).decode()
+        return await ARCHIVE_NAME.at_leader(router, CATALOG_PARTITION, None)
     except AdminError as error:
         raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
 
 
 async def ask_other_backups(node: AdminNode, others: NodeRequests | None, inquiry: Inquiry) -> list[Answer]:
     """Return the answers of the other nodes to this node's recorder."""
-    responses = await ask_other_nodes(node, others, BACKUP_INQUIRY, msgspec.msgpack.encode(inquiry))
-    answers = [msgspec.msgpack.decode(each, type=Answer) for each in responses.values() if each is not None]
+    responses = await ask_other_nodes(node, others, BACKUP_INQUIRY, inquiry)
+    answers = [each for each in responses.values() if each is not None]
     marked = {mark.number for answer in answers for mark in answer.marks}
     if inquiry.wanted.keys() - marked:
         for name in (name for name, response in responses.items() if response is None):
@@ -56,8 +56,8 @@ async def _ask_earlier_release(others: NodeRequests | None, name: str) -> list[A
     assert others is not None
     try:
         async with asyncio.timeout(2 * ANSWER_SECONDS_MAX):
-            flush = pb.BackupStatus.FromString(await others.ask(name, 0, FLUSH_BACKUP_OF_NODE, secrets.token_bytes(16)))
-            report = pb.BackupStatus.FromString(await others.ask(name, 0, BACKUP_OF_NODE, b""))
+            flush = await others.call(name, FLUSH_BACKUP_OF_NODE, secrets.token_bytes(16))
+            report = await others.call(name, BACKUP_OF_NODE, None)
     except (AdminError, TimeoutError):
         return []
     flushed = {group.number for group in flush.groups}
@@ -89,11 +89,11 @@ class BackupAdmin:
         others: Callable[[], NodeRequests | None],
     ) -> None:
         """``backup`` is None if this node has no ``backup.url``."""
-        self.between_nodes: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            ARCHIVE_NAME: self._archive_name,
-            BACKUP_OF_NODE: self._status_here,
-            FLUSH_BACKUP_OF_NODE: self._flush_here,
-            BACKUP_INQUIRY: self._answer_inquiry,
+        self.between_nodes: Handlers = {
+            **ARCHIVE_NAME.served_by(self._archive_name),
+            **BACKUP_OF_NODE.served_by(self._status_here),
+            **FLUSH_BACKUP_OF_NODE.served_by(self._flush_here),
+            **BACKUP_INQUIRY.served_by(self._answer_inquiry),
         }
         self._node = node
         self._backup = backup
@@ -103,8 +103,7 @@ class BackupAdmin:
 
     async def status(self) -> pb.BackupStatus:
         """Combine the newest record that any node knows with the reports of all leaders."""
-        answers = await self._ask_all(BACKUP_OF_NODE, b"")
-        by_node = {node: pb.BackupStatus.FromString(answer) for node, answer in answers.items()}
+        by_node = await self._reports()
         reports = [report for report in by_node.values() if report.enabled]
         if not reports:
             return pb.BackupStatus()
@@ -150,15 +149,15 @@ class BackupAdmin:
             return pb.FlushBackupResponse(complete=False, status=await self.status())
         return pb.FlushBackupResponse(complete=True, status=await self.status())
 
-    async def _ask_all(self, method: str, request: bytes) -> dict[str, bytes]:
+    async def _reports(self) -> dict[str, pb.BackupStatus]:
         own, others = await asyncio.gather(
-            self.between_nodes[method](request), ask_other_nodes(self._node, self._others(), method, request)
+            self._status_here(None), ask_other_nodes(self._node, self._others(), BACKUP_OF_NODE, None)
         )
         return {self._node.name: own} | {node: answer for node, answer in others.items() if answer is not None}
 
     # ------------------------------------------------------------ requests of other nodes
 
-    async def _archive_name(self, request: bytes) -> bytes:
+    async def _archive_name(self, _: None) -> str:
         """On the leader of partition 0, return the archive's name, choosing it the first time. Raises AdminError.
 
         The name is part of the replicated state. So a cluster that was founded again or restored has another archive,
@@ -171,11 +170,11 @@ class BackupAdmin:
                 founded = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
                 name = f"{self._node.cluster}-{founded}-{secrets.token_hex(4)}".encode()
                 await submit_command(processor, lambda number: PutDocument(ARCHIVE_DOCUMENT, name, number))
-            return name
+            return name.decode()
 
-    async def _status_here(self, request: bytes) -> bytes:
+    async def _status_here(self, _: None) -> pb.BackupStatus:
         if self._backup is None:
-            return b""
+            return pb.BackupStatus()
         recorder = self._backup.recorder
         recorder.look_for_verifications()
         recorded = {} if recorder.record is None else recorder.record.groups
@@ -205,14 +204,14 @@ class BackupAdmin:
             verified_ms=recorder.verified_ms,
             verification_failed_ms=recorder.verification_failed_ms,
             problem=recorder.problem,
-        ).SerializeToString()
+        )
 
-    async def _answer_inquiry(self, request: bytes) -> bytes:
+    async def _answer_inquiry(self, inquiry: Inquiry) -> Answer:
         if self._backup is None:
-            return msgspec.msgpack.encode(Answer(self._node.name, url=""))
-        return msgspec.msgpack.encode(await self._backup.answer(msgspec.msgpack.decode(request, type=Inquiry)))
+            return Answer(self._node.name, url="")
+        return await self._backup.answer(inquiry)
 
-    async def _flush_here(self, flush_id: bytes) -> bytes:
+    async def _flush_here(self, flush_id: bytes) -> pb.BackupStatus:
         """Return a status that lists only the groups that were flushed. A node of an earlier release asks for it."""
         flushed = [] if self._backup is None else await self._backup.flush(ANSWER_SECONDS_MAX, flush_id)
-        return pb.BackupStatus(groups=[pb.BackupGroup(number=number) for number in flushed]).SerializeToString()
+        return pb.BackupStatus(groups=[pb.BackupGroup(number=number) for number in flushed])

@@ -7,14 +7,14 @@ import time
 from typing import NamedTuple
 
 from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
+from holdfast_cluster.admin.node_methods import BYTES, NodeMethod, as_json
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_cluster.security.caller import Caller
-from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import local_name
 
-HISTORY_OF_NODE = "HistoryOfNode"
+HISTORY_OF_NODE = NodeMethod("HistoryOfNode", as_json(int), BYTES)
 
 
 class ClusterHistory(NamedTuple):
@@ -32,14 +32,14 @@ async def cluster_history(node: AdminNode, others: NodeRequests | None, minutes:
     if minutes not in RINGS:
         raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
     rings, statuses = await asyncio.gather(
-        ask_other_nodes(node, others, HISTORY_OF_NODE, str(minutes).encode()),
-        ask_other_nodes(node, others, STATUS_OF_NODE),
+        ask_other_nodes(node, others, HISTORY_OF_NODE, minutes),
+        ask_other_nodes(node, others, STATUS_OF_NODE, None),
     )
     encoded, started_ms = [node.history.encoded(minutes)], {node.name: node.started_at_ms}
     for name, ring in rings.items():
         if ring is not None and (status := statuses.get(name)) is not None:
             encoded.append(ring)
-            started_ms[name] = pb.StatusResponse.FromString(status).started_at_ms
+            started_ms[name] = status.started_at_ms
     step_ms, points, handlers = merged(minutes, encoded, time.time(), caller.covers)
     first_ms, rows = points[0].at, () if node.metadata is None else node.metadata.view.nodes.values()
     expected = {row.name for row in rows if row.alive or row.since_ms > first_ms}

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 
 from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
@@ -333,16 +334,16 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-TROUBLES_OF_NODE = "TroublesOfNode"
+TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", NOTHING, as_protobuf(pb.ListTroublesResponse))
 """The internal method that returns the problems that one node observes."""
 
 
 async def cluster_troubles(node: AdminNode, others: NodeRequests | None) -> pb.ListTroublesResponse:
     """Collect the problems of all nodes, and merge duplicates. ``others`` is None in a cluster of one node."""
-    responses = await ask_other_nodes(node, others, TROUBLES_OF_NODE)
+    responses = await ask_other_nodes(node, others, TROUBLES_OF_NODE, None)
     reports = [
         local_troubles(node),
-        *(pb.ListTroublesResponse.FromString(each) for each in responses.values() if each is not None),
+        *(each for each in responses.values() if each is not None),
     ]
     return pb.ListTroublesResponse(
         troubles=merged(trouble for report in reports for trouble in report.troubles),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from holdfast_cluster.admin.cluster.membership import count_running
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_log.types import server_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.version import VERSION
 
-STATUS_OF_NODE = "StatusOfNode"
+STATUS_OF_NODE = NodeMethod("StatusOfNode", NOTHING, as_protobuf(pb.StatusResponse))
 """The internal method that returns `local_status`."""
 
 
@@ -26,8 +27,9 @@ def local_status(node: AdminNode) -> pb.StatusResponse:
 async def add_other_processes(status: pb.StatusResponse, node: AdminNode, others: NodeRequests | None) -> None:
     """Extend a process's status to its server, because a client can't choose which process it reaches."""
     status.node = server_of(node.name)
-    for response in filter(None, (await ask_other_nodes(node, others, STATUS_OF_NODE, server=status.node)).values()):
-        status.partitions.extend(pb.StatusResponse.FromString(response).partitions)
+    responses = await ask_other_nodes(node, others, STATUS_OF_NODE, None, server=status.node)
+    for response in filter(None, responses.values()):
+        status.partitions.extend(response.partitions)
     status.partitions.sort(key=lambda each: each.partition)
 
 

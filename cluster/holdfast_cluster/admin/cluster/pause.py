@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import AdminError, NotPartitionLeader, Refused, Unavailable
 from holdfast_log.types import NotLeader
@@ -17,8 +17,8 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetPartitionPaused
 from holdfast_proto import admin_pb2 as pb
 
-PAUSE_PARTITION, RESUME_PARTITION = "PausePartition", "ResumePartition"
-"""Internal methods that take a `PartitionRequest` and return a `ClusterPauseResponse`."""
+PAUSE_PARTITION = NodeMethod("PausePartition", as_protobuf(pb.PartitionRequest), as_protobuf(pb.ClusterPauseResponse))
+RESUME_PARTITION = NodeMethod("ResumePartition", as_protobuf(pb.PartitionRequest), as_protobuf(pb.ClusterPauseResponse))
 LEADER_SECONDS_MAX = 12.0
 """Longest wait for a partition. It is below the CLI's timeout, so that the operator learns which one failed."""
 
@@ -29,17 +29,17 @@ async def set_cluster_paused(node: AdminNode, *, paused: bool) -> pb.ClusterPaus
     errors: dict[int, AdminError] = {}
 
     async def change(partition: int) -> None:
-        request = pb.PartitionRequest(partition=partition).SerializeToString()
+        request = pb.PartitionRequest(partition=partition)
         try:
             if node.router.alone:
                 result = await set_partition_paused(node, request, paused=paused)
             else:
                 method = PAUSE_PARTITION if paused else RESUME_PARTITION
-                result = await at_leader(node.router, partition, method, request, seconds_max=LEADER_SECONDS_MAX)
+                result = await method.at_leader(node.router, partition, request, seconds_max=LEADER_SECONDS_MAX)
         except AdminError as error:
             errors[partition] = error
         else:
-            response.MergeFromString(result)
+            response.MergeFrom(result)
 
     await asyncio.gather(*map(change, range(node.router.partitions)))
     if errors:
@@ -52,11 +52,13 @@ async def set_cluster_paused(node: AdminNode, *, paused: bool) -> pb.ClusterPaus
     return response
 
 
-async def set_partition_paused(node: AdminNode, request: bytes, *, paused: bool) -> bytes:
+async def set_partition_paused(
+    node: AdminNode, request: pb.PartitionRequest, *, paused: bool
+) -> pb.ClusterPauseResponse:
     """Pause or resume a partition that this node leads. Raises AdminError."""
-    partition = pb.PartitionRequest.FromString(request).partition
+    partition = request.partition
     processor = node.processors.get(partition)
     if processor is None:
         raise NotPartitionLeader(NotLeader(partition, None))
     reply = await submit_command(processor, lambda number: SetPartitionPaused(paused, number))
-    return pb.ClusterPauseResponse(changed=[partition] if reply.outcome is Outcome.DONE else []).SerializeToString()
+    return pb.ClusterPauseResponse(changed=[partition] if reply.outcome is Outcome.DONE else [])

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.invocations.listing import count_pinned
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_json
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound, NotUpgraded, Refused, Unavailable
 from holdfast_cluster.routing.router import Router
@@ -525,7 +525,7 @@ def unknown_deployment(deployment_id: str) -> NotFound:
     return NotFound(f"deployment {deployment_id[:80]!r} is not registered")
 
 
-COUNT_INVOCATIONS = "CountInvocations"
+COUNT_INVOCATIONS = NodeMethod("CountInvocations", as_json(tuple[int, list[str]]), as_json(list[int]))
 """The internal method that counts one partition's unfinished invocations by deployment."""
 
 
@@ -551,14 +551,13 @@ async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[i
     """Count the unfinished invocations of each deployment in all partitions. Raises Unavailable."""
 
     async def count_in(partition: int) -> list[int]:
-        request = msgspec.json.encode((partition, deployments))
-        return msgspec.json.decode(await at_leader(router, partition, COUNT_INVOCATIONS, request), type=list[int])
+        return await COUNT_INVOCATIONS.at_leader(router, partition, (partition, list(deployments)))
 
     counts = await asyncio.gather(*map(count_in, range(router.partitions)))
     return [sum(by_partition) for by_partition in zip(*counts, strict=True)]
 
 
-async def answer_count(node: AdminNode, request: bytes) -> bytes:
+async def answer_count(node: AdminNode, request: tuple[int, list[str]]) -> list[int]:
     """Serve the request that `count_everywhere` sends to a partition's leader."""
-    partition, deployments = msgspec.json.decode(request, type=tuple[int, list[str]])
-    return msgspec.json.encode(await _count_local(node, [partition], deployments))
+    partition, deployments = request
+    return await _count_local(node, [partition], deployments)

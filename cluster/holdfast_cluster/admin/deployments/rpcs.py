@@ -106,8 +106,8 @@ class DeploymentRpcs:
         """List the versions of workers, and the workers that are connected."""
         return await list_workers(self._node, self._node.maintenance.others)
 
-    async def _serve_workers(self, _: bytes) -> bytes:
-        return local_workers(self._node).SerializeToString()
+    async def _serve_workers(self, _: None) -> pb.ListWorkersResponse:
+        return local_workers(self._node)
 
     @operation(
         OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, rest="POST /workers/rollback"

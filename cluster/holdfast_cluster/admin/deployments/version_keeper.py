@@ -11,9 +11,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
-import msgspec
-
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_json
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.config.config import WorkersConfig
 from holdfast_cluster.routing.admin_error import AdminError
@@ -25,7 +24,7 @@ from holdfast_proto.workers import version_at
 
 logger = logging.getLogger(__name__)
 
-SERVED_VERSIONS = "ServedVersions"
+SERVED_VERSIONS = NodeMethod("ServedVersions", NOTHING, as_json(dict[str, int]))
 """The internal method that returns the versions for which a node has a worker, each with `WorkerPool.silent_ms`."""
 POLL_SECONDS = 0.5
 COUNTS_PER_PERIOD = 2
@@ -58,8 +57,8 @@ class VersionKeeper:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def serve(self, _: bytes) -> bytes:
-        return msgspec.json.encode(self._served_here())
+    async def serve(self, _: None) -> dict[str, int]:
+        return self._served_here()
 
     async def _repeat(self, duty: Callable[[], Awaitable[None]], seconds: float) -> NoReturn:
         while True:
@@ -81,8 +80,8 @@ class VersionKeeper:
     async def _follow_workers(self) -> None:
         reports, before = [self._served_here()], self._node.catalog
         if {version_at(each.address) for each in before.deployments.values()} - {None, *_responsive(reports)}:
-            answers = await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS)
-            reports += [msgspec.json.decode(each, type=dict[str, int]) for each in answers.values() if each is not None]
+            answers = await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS, None)
+            reports += [each for each in answers.values() if each is not None]
             reports.append(self._served_here())
         silent_ms = {version: ms for report in reports for version, ms in report.items()}
         now_ms = self._clock_ms()

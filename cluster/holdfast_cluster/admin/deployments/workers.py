@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from holdfast_cluster.admin.deployments.queues import local_queues, merged_queues
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import deployment_message
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -23,7 +24,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.text import one_line
 from holdfast_proto.workers import version_at
 
-WORKERS_OF_NODE = "WorkersOfNode"
+WORKERS_OF_NODE = NodeMethod("WorkersOfNode", NOTHING, as_protobuf(pb.ListWorkersResponse))
 """The internal method that returns a node's `local_workers`."""
 COUNT_SECONDS_MAX = 3.0
 SDK_CHARACTERS_MAX = 200
@@ -53,8 +54,8 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
 
 async def list_workers(node: AdminNode, others: NodeRequests | None) -> pb.ListWorkersResponse:
     """Return all registered versions, oldest first, each with its connected workers, and the queues."""
-    answers = await ask_other_nodes(node, others, WORKERS_OF_NODE)
-    reports = [pb.ListWorkersResponse.FromString(answer) for answer in answers.values() if answer is not None]
+    answers = await ask_other_nodes(node, others, WORKERS_OF_NODE, None)
+    reports = [answer for answer in answers.values() if answer is not None]
     reports.append(local_workers(node))
     reported = [version for report in reports for version in report.versions]
     response = pb.ListWorkersResponse(silent_nodes=sorted(name for name, answer in answers.items() if answer is None))

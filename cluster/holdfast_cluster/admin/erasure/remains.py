@@ -9,14 +9,10 @@ import asyncio
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
-
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.backup.archive import Archive, GroupArchive, open_store
 from holdfast_partition_processor.tables.store import LmdbStore
-
-SCRUB_NODE = "ScrubNode"
-"""The name of the request between nodes."""
 
 Marks = tuple[int, ...]
 
@@ -28,6 +24,9 @@ _OTHER_COPIES = {
 }
 
 
+SCRUB_NODE = NodeMethod("ScrubNode", as_msgpack(Marks), as_msgpack(list[str]))
+
+
 class NodeScrubber:
     """Replaces this node's files. It stores nothing, so after a restart it replaces them again."""
 
@@ -36,11 +35,10 @@ class NodeScrubber:
         self._directory = directory
         self._retired_for: tuple[Marks, list[int]] | None = None  # With the groups that were hosted at that time.
 
-    async def serve(self, request: bytes) -> bytes:
+    async def serve(self, marks: Marks) -> list[str]:
         """Handle SCRUB_NODE: start what is due, and describe what is left."""
-        marks = msgspec.msgpack.decode(request, type=Marks)
         others = await asyncio.to_thread(self._other_copies, set(map(str, self._node.processors)))
-        return msgspec.msgpack.encode([*filter(None, (self._advance_tables(marks), self._advance_log(marks))), *others])
+        return [*filter(None, (self._advance_tables(marks), self._advance_log(marks))), *others]
 
     def _advance_tables(self, marks: Marks) -> str:
         for partition, processor in sorted(self._node.processors.items()):  # One at a time, to save disk space.

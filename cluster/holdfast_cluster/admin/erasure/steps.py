@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from holdfast_cluster.admin.commands import submit_command, submit_commands
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.routing.admin_error import Refused, Unavailable
 from holdfast_cluster.routing.router import Router
@@ -27,8 +27,6 @@ from holdfast_partition_processor.model.release import ERASURE_FORMAT, UpgradeIn
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 
-ERASURE_STEP = "ErasureStep"
-"""The name of the request between nodes."""
 ROWS_PER_ITERATION = 200
 SEARCH_SECONDS = 2.0
 """A search returns a page after this time, well within the deadline of a request to a leader."""
@@ -92,15 +90,17 @@ class Result(msgspec.Struct):
     index: int = 0
 
 
+ERASURE_STEP = NodeMethod("ErasureStep", as_msgpack(tuple[int, Step]), as_msgpack(Result))
+
+
 async def run_step(router: Router, partition: int, step: Step) -> Result:
     """Raises AdminError."""
-    response = await at_leader(router, partition, ERASURE_STEP, msgspec.msgpack.encode((partition, step)))
-    return msgspec.msgpack.decode(response, type=Result)
+    return await ERASURE_STEP.at_leader(router, partition, (partition, step))
 
 
-async def serve_step(node: ServedNode, request: bytes) -> bytes:
+async def serve_step(node: ServedNode, request: tuple[int, Step]) -> Result:
     """Handle ERASURE_STEP. Raises AdminError."""
-    partition, step = msgspec.msgpack.decode(request, type=tuple[int, Step])
+    partition, step = request
     processor, result = node.processors[partition], Result()
     if outdated := processor.behind(ERASURE_FORMAT):
         raise Refused(str(UpgradeIncomplete(outdated)))
@@ -122,7 +122,7 @@ async def serve_step(node: ServedNode, request: bytes) -> bytes:
             await _await_upload(node, partition, step.index)
             await node.maintenance.snapshot(pb.SnapshotPartitionRequest(partition=partition))
             await node.maintenance.trim(pb.TrimPartitionRequest(partition=partition, up_to_index=step.index))
-    return msgspec.msgpack.encode(result)
+    return result
 
 
 async def _search(storage: t.TableReader, search: Search) -> Result:

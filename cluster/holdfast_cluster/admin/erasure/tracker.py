@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
@@ -25,7 +24,7 @@ from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.erasure.remains import SCRUB_NODE, Marks, NodeScrubber, oldest_objects, other_archives
 from holdfast_cluster.admin.erasure.steps import ERASURE_STEP, Mark, Trim, run_step, serve_step
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NOTHING, TEXT, Handlers, NodeMethod, as_msgpack, as_protobuf
 from holdfast_cluster.admin.node_requests import ask_other_nodes
 from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.backup.object_store import BackupError
@@ -40,8 +39,6 @@ from holdfast_proto.namespaces import namespace_of
 
 logger = logging.getLogger(__name__)
 
-ADD_ERASURE, READ_ERASURES = "AddErasure", "ReadErasures"
-"""The names of the requests between nodes."""
 ERASURES_MAX = 5_000
 """Erasures that a namespace keeps. The oldest that has ended makes room; the audit log still has its records."""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.1, 10.0
@@ -64,6 +61,11 @@ class Erasure(msgspec.Struct, frozen=True, array_like=True):
     erased_at_ms: int = 0
 
 
+ADD_ERASURE = NodeMethod("AddErasure", as_msgpack(Erasure), NOTHING)
+
+READ_ERASURES = NodeMethod("ReadErasures", TEXT, as_protobuf(pb.ListErasuresResponse))
+
+
 class ErasureTracker:
     def __init__(self, node: ServedNode, config: Config, audit: AuditLog) -> None:
         self._node = node
@@ -77,11 +79,11 @@ class ErasureTracker:
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
-        self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            ADD_ERASURE: self._serve_add,
-            READ_ERASURES: self._serve_read,
-            ERASURE_STEP: partial(serve_step, node),
-            SCRUB_NODE: self._scrubber.serve,
+        self.internal_methods: Handlers = {
+            **ADD_ERASURE.served_by(self._serve_add),
+            **READ_ERASURES.served_by(self._serve_read),
+            **ERASURE_STEP.served_by(partial(serve_step, node)),
+            **SCRUB_NODE.served_by(self._scrubber.serve),
         }
 
     # ------------------------------------------------------------ on any node; these raise AdminError
@@ -91,11 +93,10 @@ class ErasureTracker:
         return tuple([(await run_step(router, each, Mark())).index for each in range(router.partitions)])
 
     async def add(self, erasure: Erasure) -> None:
-        await at_leader(self._node.router, CATALOG_PARTITION, ADD_ERASURE, msgspec.msgpack.encode(erasure))
+        await ADD_ERASURE.at_leader(self._node.router, CATALOG_PARTITION, erasure)
 
     async def read(self, namespace: str) -> pb.ListErasuresResponse:
-        response = await at_leader(self._node.router, CATALOG_PARTITION, READ_ERASURES, namespace.encode())
-        return pb.ListErasuresResponse.FromString(response)
+        return await READ_ERASURES.at_leader(self._node.router, CATALOG_PARTITION, namespace)
 
     # ------------------------------------------------------------ the documents
 
@@ -129,8 +130,7 @@ class ErasureTracker:
         content = None if delete else msgspec.msgpack.encode(erasure)
         await submit_command(self._node.processors[CATALOG_PARTITION], partial(PutDocument, name, content))
 
-    async def _serve_add(self, request: bytes) -> bytes:
-        erasure = msgspec.msgpack.decode(request, type=Erasure)
+    async def _serve_add(self, erasure: Erasure) -> None:
         if len(others := self._stored(f"{namespace_of(erasure.service)}/")) >= ERASURES_MAX:
             ended = next((each for each in others if self._phase(each) in _ENDED), None)
             if ended is None:
@@ -142,16 +142,15 @@ class ErasureTracker:
             await self._put(replace(erasure, requested_at_ms=self._now_ms(), history=self._history))
         finally:
             self.wake()
-        return b""
 
-    async def _serve_read(self, request: bytes) -> bytes:
+    async def _serve_read(self, namespace: str) -> pb.ListErasuresResponse:
         waits = {
             pb.Erasure.ON_NODES: self._waits_on_nodes or ["the nodes are not checked yet"],
             pb.Erasure.IN_BACKUP: self._waits_in_backup or ["the backup is not checked yet"],
             pb.Erasure.INTERRUPTED: ["the cluster was restored or recovered meanwhile; erase the key again"],
         }
         response = pb.ListErasuresResponse()
-        for each in reversed(self._stored(f"{request.decode()}/")):
+        for each in reversed(self._stored(f"{namespace}/")):
             phase = self._phase(each)
             response.erasures.add(
                 id=each.id,
@@ -164,7 +163,7 @@ class ErasureTracker:
                 waits_for=waits.get(phase, ()),
                 not_erased_count=each.not_erased_count,
             )
-        return response.SerializeToString()
+        return response
 
     # ------------------------------------------------------------ driving
 
@@ -216,14 +215,13 @@ class ErasureTracker:
         marks = tuple(map(max, zip(*(each.deleted for each in self._batch), strict=True)))
         for partition, index in enumerate(marks):
             await run_step(node.router, partition, Trim(index))
-        request = msgspec.msgpack.encode(marks)
-        answers = await ask_other_nodes(node, node.maintenance.others, SCRUB_NODE, request)
-        answers[node.name] = await self._scrubber.serve(request)
+        answers = await ask_other_nodes(node, node.maintenance.others, SCRUB_NODE, marks)
+        answers[node.name] = await self._scrubber.serve(marks)
         silent = ["it does not answer; start it, or remove it and destroy its disk"]
         left = [
             f"{name}: {what}"
             for name, answer in sorted(answers.items())
-            for what in (silent if answer is None else msgspec.msgpack.decode(answer, type=list[str]))
+            for what in (silent if answer is None else answer)
         ]
         if not left:
             scrubbed, self._backup_check_due = await self.mark(), 0.0

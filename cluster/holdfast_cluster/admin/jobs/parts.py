@@ -25,7 +25,7 @@ from holdfast_cluster.admin.invocations.steering import (
 )
 from holdfast_cluster.admin.invocations.waves import Wave, later_waves
 from holdfast_cluster.admin.jobs.messages import action_of, filter_of, item_message, request_of, result_of
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.ingress.id_generator import IdGenerator
 from holdfast_cluster.routing.admin_error import Refused
@@ -53,8 +53,6 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvocationFilter
 from holdfast_proto.namespaces import qualify
 
-JOB_STEP = "JobStep"
-"""The name of the request between nodes."""
 ROWS_MAX = 150
 """Rows that one step examines."""
 STEP_SECONDS_MAX = 10.0
@@ -123,7 +121,7 @@ class StepResult(msgspec.Struct, frozen=True):
     """Whether an invocation has both begun and ended since the previous round, and has matched in between."""
 
 
-_STEP_DECODER: msgspec.msgpack.Decoder[tuple[int, Step]] = msgspec.msgpack.Decoder(tuple[int, Step])
+JOB_STEP = NodeMethod("JobStep", as_msgpack(tuple[int, Step]), as_msgpack(StepResult))
 
 
 class JobParts:
@@ -138,14 +136,12 @@ class JobParts:
         router = self._node.router
         if router.alone:
             return await self._carry_out(self._node.processors[partition], step)
-        request = msgspec.msgpack.encode((partition, step))
-        response = await at_leader(router, partition, JOB_STEP, request, seconds_max=STEP_SECONDS_MAX)
-        return msgspec.msgpack.decode(response, type=StepResult)
+        return await JOB_STEP.at_leader(router, partition, (partition, step), seconds_max=STEP_SECONDS_MAX)
 
-    async def serve(self, request: bytes) -> bytes:
+    async def serve(self, request: tuple[int, Step]) -> StepResult:
         """Handle JOB_STEP. Raises AdminError."""
-        partition, step = _STEP_DECODER.decode(request)
-        return msgspec.msgpack.encode(await self._carry_out(self._node.processors[partition], step))
+        partition, step = request
+        return await self._carry_out(self._node.processors[partition], step)
 
     async def _carry_out(self, processor: PartitionProcessor, step: Step) -> StepResult:
         match step:

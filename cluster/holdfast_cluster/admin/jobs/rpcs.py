@@ -25,6 +25,7 @@ from holdfast_cluster.admin.jobs.parts import JobParts, ReadClock, ReadItems
 from holdfast_cluster.admin.jobs.store import JobStore, unknown_job
 from holdfast_cluster.admin.jobs.supervisor import JobSupervisor
 from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
+from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_protobuf
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.routing.admin_error import (
@@ -44,8 +45,6 @@ from holdfast_proto.invocation_filter import InvocationFilter
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.workers import covers
 
-CHANGE_JOB = "ChangeJob"
-"""The name of the request with which a node creates or cancels a job on the leader of partition 0."""
 IDS_PER_ITERATION = 250
 """Ids that are decoded before yielding to the event loop."""
 IDS_PER_QUERY = 1_000
@@ -94,6 +93,14 @@ async def _own_job(call: RestrictedCall, request: pb.JobRequest | pb.ListJobItem
 async def _own_jobs(call: RestrictedCall, request: pb.ListJobsRequest) -> pb.ListJobsResponse:
     visible = [job for job in (await call.run(pb.ListJobsRequest())).jobs if _is_visible(job, call.caller)]
     return pb.ListJobsResponse(jobs=visible[: request.limit or None])
+
+
+CHANGE_JOB = NodeMethod(
+    "ChangeJob",
+    Encoding[_Create | _Cancel](msgspec.msgpack.encode, msgspec.msgpack.Decoder(_Create | _Cancel).decode),
+    as_protobuf(pb.Job),
+)
+"""The method with which a node creates or cancels a job on the leader of partition 0."""
 
 
 class JobRpcs:
@@ -227,19 +234,18 @@ class JobRpcs:
         return await self._change_job(_Create(job, ids, caller.reaches_cluster and caller.namespaces is None))
 
     async def _change_job(self, change: _Create | _Cancel) -> pb.Job:
-        router, request = self._job_node.router, msgspec.msgpack.encode(change)
+        router = self._job_node.router
         if router.alone:
-            return pb.Job.FromString(await self.serve_job_change(request))
-        return pb.Job.FromString(await at_leader(router, CATALOG_PARTITION, CHANGE_JOB, request))
+            return await self.serve_job_change(change)
+        return await CHANGE_JOB.at_leader(router, CATALOG_PARTITION, change)
 
-    async def serve_job_change(self, request: bytes) -> bytes:
+    async def serve_job_change(self, change: _Create | _Cancel) -> pb.Job:
         """Handle CHANGE_JOB. Raises AdminError."""
-        change = msgspec.msgpack.decode(request, type=_Create | _Cancel)
         if isinstance(change, _Create):
             job = await self._job_store.create(change.job, change.ids, change.by_administrator)
         else:
             job = await self._job_store.cancel(change.id, change.caller)
-        return job_message(job).SerializeToString()
+        return job_message(job)
 
 
 def _unselectable(partition: int, reason: str) -> Unavailable:

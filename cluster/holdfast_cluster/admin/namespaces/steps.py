@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.jobs.parts import STEP_SECONDS_MAX
-from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import Unavailable
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -26,8 +26,6 @@ from holdfast_partition_processor.model.namespace import (
     ReopenNamespace,
 )
 
-NAMESPACE_STEP = "NamespaceStep"
-"""The name of the request between nodes."""
 KEYS_PER_COMMAND = 32
 """They are deleted in one loop iteration, which every call has to wait for."""
 
@@ -71,7 +69,7 @@ class StepResult(msgspec.Struct, frozen=True):
     delivered: int = 0  # All messages up to this number have arrived.
 
 
-_STEP_DECODER: msgspec.msgpack.Decoder[tuple[int, Step]] = msgspec.msgpack.Decoder(tuple[int, Step])
+NAMESPACE_STEP = NodeMethod("NamespaceStep", as_msgpack(tuple[int, Step]), as_msgpack(StepResult))
 
 
 class NamespaceSteps:
@@ -85,14 +83,12 @@ class NamespaceSteps:
         router = self._node.router
         if router.alone:
             return await self._carry_out(self._node.processors[partition], step)
-        request = msgspec.msgpack.encode((partition, step))
-        response = await at_leader(router, partition, NAMESPACE_STEP, request, seconds_max=seconds_max)
-        return msgspec.msgpack.decode(response, type=StepResult)
+        return await NAMESPACE_STEP.at_leader(router, partition, (partition, step), seconds_max=seconds_max)
 
-    async def serve(self, request: bytes) -> bytes:
+    async def serve(self, request: tuple[int, Step]) -> StepResult:
         """Handle NAMESPACE_STEP. Raises AdminError."""
-        partition, step = _STEP_DECODER.decode(request)
-        return msgspec.msgpack.encode(await self._carry_out(self._node.processors[partition], step))
+        partition, step = request
+        return await self._carry_out(self._node.processors[partition], step)
 
     async def _carry_out(self, processor: PartitionProcessor, step: Step) -> StepResult:
         if not processor.is_leading:

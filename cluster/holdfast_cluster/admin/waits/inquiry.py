@@ -10,6 +10,7 @@ from typing import Protocol, TypeVar, get_type_hints
 import msgspec
 
 from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader, at_leader
+from holdfast_cluster.admin.node_methods import BYTES, NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode, check_started
 from holdfast_cluster.admin.waits.questions import AnyQuestion, CausesOf, Replicas
 from holdfast_cluster.routing.admin_error import NotFound, Unavailable
@@ -21,8 +22,6 @@ from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_i
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-ASK_ABOUT_WAITS = "AskAboutWaits"
-"""The internal method that carries a question."""
 EXPLAIN = "ExplainInvocation"
 """The rpc that earlier releases forward to an invocation's leader."""
 ELECTION_SECONDS_MAX = 5.0
@@ -47,9 +46,13 @@ def inquiry_at(node: AdminNode) -> Inquiry:
     return Inquiry(_replicas_of(node))
 
 
-async def serve_question(node: AdminNode, request: bytes) -> bytes:
-    partition, question = msgspec.msgpack.decode(request, type=tuple[int, AnyQuestion])
+async def serve_question(node: AdminNode, request: tuple[int, AnyQuestion]) -> bytes:
+    partition, question = request
     return msgspec.msgpack.encode(await question.answer(_replicas_of(node), partition))
+
+
+ASK_ABOUT_WAITS = NodeMethod("AskAboutWaits", as_msgpack(tuple[int, AnyQuestion]), BYTES)
+"""The internal method that carries a question. The type of the encoded response depends on the question."""
 
 
 class Inquiry:
@@ -74,7 +77,7 @@ class Inquiry:
         seconds = max(0, (SECONDS_MAX if router.is_led(partition) else ELECTION_SECONDS_MAX) - elapsed)
         request = msgspec.msgpack.encode((partition, question))
         try:
-            response = await at_leader(router, partition, ASK_ABOUT_WAITS, request, seconds_max=seconds)
+            response = await at_leader(router, partition, ASK_ABOUT_WAITS.name, request, seconds_max=seconds)
         except NoLeader:
             if not router.hosts(partition):
                 raise

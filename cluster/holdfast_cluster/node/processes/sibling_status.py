@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-import msgspec
-
 from holdfast_cluster.admin.listener import LEADING, NodeStatus, ServerReadiness
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.coordination.coordination import Coordination
 from holdfast_cluster.metrics.catalog import PROCESS_UP, Reading
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.routing.admin_error import AdminError
 
-READINESS, METRICS = "ReadinessOfProcess", "MetricsOfProcess"
+Readiness = tuple[bool, dict[str, str], list[str]]
+"""Whether a process is ready, its role in each partition, and its write problems."""
+READINESS = NodeMethod("ReadinessOfProcess", NOTHING, as_json(tuple[bool, dict[str, str], list[str]]))
+METRICS = NodeMethod("MetricsOfProcess", NOTHING, BYTES)
 READINESS_SECONDS_MAX = 1.0
 METRICS_SECONDS_MAX = 4.0
 """Both deadlines are shorter than the usual timeouts of probes and scrapes, so a hung process doesn't hide the rest."""
@@ -31,9 +32,9 @@ class SiblingStatus:
     def __init__(self, node: ProcessNode, process: SupervisedProcess) -> None:
         self.others: NodeRequests | None = None
         """None until the node is connected to other nodes."""
-        self.internal_methods: dict[str, Callable[[bytes], Awaitable[bytes]]] = {
-            READINESS: self._own_readiness,
-            METRICS: lambda _: self._own_page([]),
+        self.internal_methods: Handlers = {
+            **READINESS.served_by(self._own_readiness),
+            **METRICS.served_by(lambda _: self._own_page([])),
         }
         self._node = node
         self._process = process
@@ -47,7 +48,7 @@ class SiblingStatus:
             if response is None:
                 states[name] = "not responding"
                 continue
-            ready, own_roles, own_problems = msgspec.json.decode(response, type=tuple[bool, dict[str, str], list[str]])
+            ready, own_roles, own_problems = response
             problems += [f"{name}: {problem}" for problem in own_problems]
             states[name] = "ready" if ready else "not ready"
             roles |= {partition: role for partition, role in own_roles.items() if roles.get(partition) != LEADING}
@@ -63,15 +64,17 @@ class SiblingStatus:
         own = await self._own_page([Reading(PROCESS_UP, True, ("0",)), *up])
         return await asyncio.to_thread(merge_pages, [own, *filter(None, responses.values())])
 
-    async def _own_readiness(self, _: bytes) -> bytes:
-        return msgspec.json.encode((*self._node.readiness(), self._node.write_problems()))
+    async def _own_readiness(self, _: None) -> Readiness:
+        return (*self._node.readiness(), self._node.write_problems())
 
     async def _own_page(self, more: list[Reading]) -> bytes:
         from holdfast_cluster.metrics.metrics import page
 
         return await asyncio.to_thread(page, [*self._node.readings(), *more], str(self._process.layout.number))
 
-    async def _ask_siblings(self, method: str, seconds_max: float) -> dict[str, bytes | None]:
+    async def _ask_siblings(
+        self, method: NodeMethod[None, ResponseT], seconds_max: float
+    ) -> dict[str, ResponseT | None]:
         """Return the response of each other process that should be running, or None if it does not respond."""
         layout, metadata, others = self._process.layout, self._node.metadata, self.others
         if others is None or metadata is None or not self._process.may_expand():
@@ -79,10 +82,10 @@ class SiblingStatus:
         wanted, members = layout.server.node.processes, metadata.view.nodes
         names = [name for name, number in layout.siblings.items() if number < wanted or name in members]
 
-        async def ask(name: str) -> bytes | None:
+        async def ask(name: str) -> ResponseT | None:
             try:
                 async with asyncio.timeout(seconds_max):
-                    return await others.ask(name, 0, method, b"")
+                    return await others.call(name, method, None)
             except (AdminError, TimeoutError):
                 return None
 

@@ -68,6 +68,10 @@ class AdminNode(Protocol):
     @property
     def router(self) -> Router: ...
     @property
+    def others(self) -> NodeRequests | None:
+        """None in a cluster of one node, and until the node is connected."""
+
+    @property
     def log(self) -> LogNode | None: ...
     @property
     def metadata(self) -> Metadata | None: ...
@@ -174,7 +178,6 @@ ANSWER_SECONDS_MAX = 2.0
 
 async def ask_other_nodes(
     node: AdminNode,
-    others: NodeRequests | None,
     method: NodeMethod[RequestT, ResponseT],
     request: RequestT,
     *,
@@ -182,9 +185,9 @@ async def ask_other_nodes(
 ) -> dict[str, ResponseT | None]:
     """Run a method on all other nodes, or only on the processes of ``server``, and return the responses by node name.
 
-    The response is None for a node that does not respond or does not have the method. ``others`` is None in a cluster
-    of one node.
+    The response is None for a node that does not respond or does not have the method.
     """
+    others = node.others
     if others is None or node.metadata is None:
         return {}
     rows = [row for row in node.metadata.view.nodes.values() if row.name != node.name]

@@ -153,18 +153,28 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
+async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
+    raise Unavailable("this node answers no queries")
+
+
 class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
     _node: ServedNode
 
     def __init__(
-        self, node: ServedNode, config: Config | None = None, deny: Callable[[Denial], None] = lambda _: None
+        self,
+        node: ServedNode,
+        config: Config | None = None,
+        deny: Callable[[Denial], None] = lambda _: None,
+        *,
+        cluster: ClusterAdmin | None = None,
+        query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries,
     ) -> None:
         self.deny = deny
         """Reports a request that its token does not allow, and that gets no audit record otherwise."""
         self._node, config = node, config or Config()
-        self.cluster = ClusterAdmin(node)
+        self.cluster = cluster or ClusterAdmin(node)
         self._state = StateAdmin(node.processors, node.router.partitions)
         self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
         self._bookmarks = BookmarkStore(node.processors)
@@ -203,7 +213,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
             **RESUME_PARTITION.served_by(partial(set_partition_paused, node, paused=False)),
         }
         """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
-        self.query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries
+        self._query = query
 
     # ------------------------------------------------------------ services
 
@@ -472,7 +482,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     @operation(READ, restriction=restrictions.in_implementation)
     async def Query(self, request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
-        return await self.query(request, caller)
+        return await self._query(request, caller)
 
     async def _query_as(self, statement: str, caller: Caller) -> pb.QueryResponse:
         return await self.execute(self.Query, pb.QueryRequest(statement=statement), caller)
@@ -487,7 +497,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
             return status
         problems, findings, backup, workers, _ = await asyncio.gather(
             self._complete_troubles(), self.cluster.problems(), node.backup_admin.status(),
-            list_workers(node, node.maintenance.others), add_other_processes(status, node, node.maintenance.others),
+            list_workers(node), add_other_processes(status, node),
         )  # fmt: skip
         status.troubles.extend(problems.troubles)
         status.findings.extend([*backup_findings(backup), *findings, *self._unresponsive(problems)])
@@ -502,8 +512,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     async def _complete_troubles(self) -> pb.ListTroublesResponse:
         node, found = self._node, await self._troubles()
-        others = node.maintenance.others
-        troubles = await with_workerless_invocations(node, others, node.deployment_admin, found.troubles)
+        troubles = await with_workerless_invocations(node, node.deployment_admin, found.troubles)
         return pb.ListTroublesResponse(troubles=troubles, silent=found.silent)
 
     def _unresponsive(self, problems: pb.ListTroublesResponse) -> list[pb.Finding]:
@@ -511,7 +520,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         return list(unresponsive_findings(problems.silent, {row.name for row in rows if row.alive}))
 
     async def _troubles(self) -> pb.ListTroublesResponse:
-        return await cluster_troubles(self._node, self._node.maintenance.others)
+        return await cluster_troubles(self._node)
 
     # ------------------------------------------------------------ the cluster
 
@@ -671,7 +680,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     # ------------------------------------------------------------ queries of the web UI, and helpers
 
     async def history(self, minutes: int, caller: Caller) -> ClusterHistory:
-        return await cluster_history(self._node, self._node.maintenance.others, minutes, caller)
+        return await cluster_history(self._node, minutes, caller)
 
     async def _serve_history(self, minutes: int) -> bytes:
         return self._node.history.encoded(minutes)
@@ -719,10 +728,6 @@ OPERATIONS = operations_of(AdminServicer)
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
-    raise Unavailable("this node answers no queries")
 
 
 def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None) -> None:

@@ -32,11 +32,13 @@ from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
 from holdfast_cluster.admin.audit_tokens import TokenAudit
 from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
+from holdfast_cluster.admin.cluster.membership import ClusterAdmin
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
 from holdfast_cluster.admin.deployments.workers import list_workers
 from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
 from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
+from holdfast_cluster.admin.node_methods import Handlers
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.backup.node_backup import NodeBackup
@@ -80,7 +82,7 @@ from holdfast_cluster.security.sessions import Sessions
 from holdfast_cluster.sql.query import Queries
 from holdfast_cluster.ui.pages import Pages
 from holdfast_cluster.ui.sign_in import SignIn
-from holdfast_cluster.workers.grpc_api import REGISTER_IN_NAMESPACE, REGISTER_WORKER, WorkersServicer
+from holdfast_cluster.workers.grpc_api import WorkersServicer
 from holdfast_cluster.workers.relay import Relay
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
@@ -150,7 +152,7 @@ class Node:
     def __init__(self, config: Config, process: SupervisedProcess | None = None) -> None:
         self.config = config
         self._process = process
-        self._layout = layout = None if process is None else process.layout
+        self._layout = None if process is None else process.layout
         self.security = open_security(config)
         self.name = config.node.name
         self.cluster = config.node.cluster
@@ -158,115 +160,9 @@ class Node:
         self.processors: dict[int, PartitionProcessor] = {}
         self.invokers: dict[int, Invoker] = {}
         """The invoker of each partition that this node leads, or the last one if it no longer does."""
-        self.admission = Admission(self._backlog_ahead, _admission_options(config), self._is_at_backlog_quota)
-        self.router = Router(config.node.partitions, alone=config.cluster.alone, admission=self.admission)
-        self.deployments = CatalogCache(self.router, _defaults(config))
-        self.deployments.on_change.append(self._notify_processors)
-        tls = self.security.endpoint_context
-        self.traces: Exporter | None
-        self.traces, tracing = open_traces(os.environ, self.name, self.cluster)
-        log_level = logging.getLevelNamesMapping().get(config.invoker.log_level.upper(), 0)
-        self.http_endpoints = HttpEndpoints(
-            HttpEnvironment(
-                cluster=self.cluster,
-                identity=self.security.identity,
-                tls=tls,
-                attempt_memory_bytes=config.invoker.attempt_memory_max_bytes,
-                frame_memory_bytes=config.invoker.memory_max_bytes,
-                log_level=log_level,
-            )
-        )
-        self.deployment_admin = DeploymentAdmin(
-            self, discover=partial(discover, tls=tls), http=self.http_endpoints, clock_ms=clock_ms
-        )
-        self.ingress = Ingress(
-            self.router, lambda: self.deployments.catalog, clock_ms, _ingress_options(config),
-            catch_up=self.deployments.catch_up, tracing=tracing, behind=self._cluster_behind, deny=self.security.deny,
-        )  # fmt: skip
-        tokens = self.security.tokens
-        signing_key = SigningKey(self)
-        signer = None if tokens is None else Signer(tokens, signing_key.get)
-        stream_urls = StreamUrls(self.ingress, lambda: self.ingress_url, signer)
-        ingress_http = IngressHttp(self.ingress, stream_urls)
-        serve_calls = guard_http(ingress_http, tokens, Permission.CALL, checks_services=True)
-        serve_ingress = serve_calls if tokens is None else SignedStreams(serve_calls, ingress_http)
-        if (origins := parse_origins(config.ingress.allowed_origins)) is not None:
-            serve_ingress = AllowedOrigins(serve_ingress, origins)
-        self.http = HttpServer("ingress", serve_ingress, _http_limits(config))
-        self.grpc_ingress = GrpcIngress(self.ingress, stream_urls, self._history)
-        self.public_logs = PublicLogs(public_log_options(config))
-        self._write_problems = WriteProblems(self.public_logs)
-        self.maintenance = ReplicaMaintenance(self)
-        self.backup: NodeBackup | None = None
-        if config.backup.url:
-            self.backup = NodeBackup(
-                config, self.processors, clock_ms=clock_ms, archive_name=partial(ask_archive_name, self.router),
-                deployments=lambda: self.catalog.deployments,
-                ask_others=lambda inquiry: ask_other_backups(self, self.maintenance.others, inquiry),
-            )  # fmt: skip
-        self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs, lambda: self.maintenance.others)
-        log_servicer = LogServicer(self.public_logs, self._grpc_address, self._history)
-        self.attention = Attention(self)
-        self.administration = administration = AdminServicer(self, config, self.security.deny)
-        self._token_audit = TokenAudit(tokens, administration.audit, Path(config.node.data_dir))
-        self.queries = Queries(
-            self,
-            administration.cluster.status,
-            lambda: list_workers(self, self.maintenance.others),
-            config.invoker.protocol_max,
-        )
-        administration.query = self.queries.answer
-        administration.internal_methods |= SIGNING_KEY.served_by(signing_key.serve)
-        administration.internal_methods |= self.queries.internal_methods
-        self._workers = WorkersServicer(self, tokens, administration.audit)
-        for method in (REGISTER_WORKER, REGISTER_IN_NAMESPACE):
-            administration.internal_methods |= method.served_by(self._workers.register_at_leader)
-        self._versions = VersionKeeper(
-            self, self.deployment_admin, lambda: self.maintenance.others, config.workers, clock_ms
-        )
-        administration.internal_methods |= SERVED_VERSIONS.served_by(self._versions.serve)
-        self._internal_methods = administration.internal_methods
-        self._siblings = None if process is None else SiblingStatus(self, process)
-        if self._siblings is not None:
-            self._internal_methods.update(self._siblings.internal_methods)
-        self._log_proxy = None if layout is None or layout.is_first else LogProxy(layout.public_logs_address)
-        logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
-        services = ingress_service(self.grpc_ingress), admin_service(administration), logs
-        self.grpc = GrpcServer(
-            *services,
-            workers_service(self._workers),
-            tokens=tokens,
-            shared=layout is not None,
-            audit=administration.audit,
-        )
-        rest = Rest(administration, self.queries)
-        admin_http = AdminHttp(self, rest, self._siblings)
-        serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
-        secure = self.security.clients is not None
-        ui_calls = ingress_http if tokens is None else AuditedIngress(ingress_http, self.ingress, administration.audit)
-        serve_ui_calls = guard_http(ui_calls, tokens, Permission.CALL, checks_services=True)
-        ui_sessions = None if tokens is None else Sessions(tokens, config.security)
-        self._session_sharing: SessionSharing | None = None
-        if ui_sessions is not None:
-            self._session_sharing = SessionSharing(ui_sessions, self.router, signing_key, Path(config.node.data_dir))
-            self._internal_methods |= SHARE_SESSIONS.served_by(self._session_sharing.serve)
-        sign_in = SignIn(
-            ui_sessions,
-            self.security.provider,
-            secure=secure,
-            grpc_port=lambda: self.grpc.port,
-            namespaces=lambda: self.catalog.namespace_names,
-        )
-        pages = Pages(serve_admin, serve_ui_calls, sign_in)
-        self.admin = HttpServer("admin", pages, ADMIN_LIMITS)
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.log: LogNode | None = None
         self.metadata: Coordination | None = None
-        self.sessions = EndpointSessions(
-            self.name, SessionOptions(Limits(log_level=log_level, invitations=True), tls=tls)
-        )
-        self._app_capacity = AppCapacity(self.sessions)
-        self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
         self.stalled: dict[int, StalledInvocations] = {}
         """The stalled invocations of each partition that this node leads or has led."""
         self.movers: dict[int, Mover] = {}
@@ -280,8 +176,141 @@ class Node:
         self.reconciler: Reconciler | None = None
         self._store_thread = ThreadPoolExecutor(1, thread_name_prefix="tables")
         self._changed = asyncio.Event()
-        self.router.on_refreshed = self._on_leaders_changed
         self._watch: asyncio.Task[None] | None = None
+        self.others: NodeRequests | None = None
+        self.relay: Relay | None = None
+        self.public_logs = PublicLogs(public_log_options(config))
+        self._write_problems = WriteProblems(self.public_logs)
+
+        # Each stage is built from those before it.
+        self._build_routing(config)
+        self._build_endpoints(config)
+        signing_key = SigningKey(self.router, self.processors)
+        ingress_http = self._build_ingress(config, signing_key)
+        self._build_administration(config)
+        self._build_grpc_server()
+        self._build_admin_server(config, ingress_http, signing_key)
+        self.administration.internal_methods |= self._internal_methods(signing_key)
+
+    def _build_routing(self, config: Config) -> None:
+        self.admission = Admission(self._backlog_ahead, _admission_options(config), self._is_at_backlog_quota)
+        self.router = Router(config.node.partitions, alone=config.cluster.alone, admission=self.admission)
+        self.deployments = CatalogCache(self.router, _defaults(config))
+        self.deployments.on_change.append(self._notify_processors)
+        self.router.on_refreshed = self._on_leaders_changed
+
+    def _build_endpoints(self, config: Config) -> None:
+        tls = self.security.endpoint_context
+        log_level = logging.getLevelNamesMapping().get(config.invoker.log_level.upper(), 0)
+        self.http_endpoints = HttpEndpoints(
+            HttpEnvironment(
+                cluster=self.cluster,
+                identity=self.security.identity,
+                tls=tls,
+                attempt_memory_bytes=config.invoker.attempt_memory_max_bytes,
+                frame_memory_bytes=config.invoker.memory_max_bytes,
+                log_level=log_level,
+            )
+        )
+        self.sessions = EndpointSessions(
+            self.name, SessionOptions(Limits(log_level=log_level, invitations=True), tls=tls)
+        )
+        self._app_capacity = AppCapacity(self.sessions)
+        self.endpoints = EndpointWatch(self.sessions, self.http_endpoints)
+
+    def _build_ingress(self, config: Config, signing_key: SigningKey) -> IngressHttp:
+        """Return the HTTP API without its guards, since the web UI adds its own."""
+        self.traces: Exporter | None
+        self.traces, tracing = open_traces(os.environ, self.name, self.cluster)
+        self.ingress = Ingress(
+            self.router, lambda: self.deployments.catalog, clock_ms, _ingress_options(config),
+            catch_up=self.deployments.catch_up, tracing=tracing, behind=self._cluster_behind, deny=self.security.deny,
+        )  # fmt: skip
+        tokens = self.security.tokens
+        signer = None if tokens is None else Signer(tokens, signing_key.get)
+        stream_urls = StreamUrls(self.ingress, lambda: self.ingress_url, signer)
+        ingress_http = IngressHttp(self.ingress, stream_urls)
+        serve_calls = guard_http(ingress_http, tokens, Permission.CALL, checks_services=True)
+        serve_ingress = serve_calls if tokens is None else SignedStreams(serve_calls, ingress_http)
+        if (origins := parse_origins(config.ingress.allowed_origins)) is not None:
+            serve_ingress = AllowedOrigins(serve_ingress, origins)
+        self.http = HttpServer("ingress", serve_ingress, _http_limits(config))
+        self.grpc_ingress = GrpcIngress(self.ingress, stream_urls, self._history)
+        return ingress_http
+
+    def _build_administration(self, config: Config) -> None:
+        self.attention = Attention(self)  # With it, the node is a complete `AdminNode`.
+        self.deployment_admin = DeploymentAdmin(
+            self,
+            discover=partial(discover, tls=self.security.endpoint_context),
+            http=self.http_endpoints,
+            clock_ms=clock_ms,
+        )
+        self.maintenance = ReplicaMaintenance(self)
+        self.backup: NodeBackup | None = None
+        if config.backup.url:
+            self.backup = NodeBackup(
+                config, self.processors, clock_ms=clock_ms, archive_name=partial(ask_archive_name, self.router),
+                deployments=lambda: self.catalog.deployments,
+                ask_others=lambda inquiry: ask_other_backups(self, inquiry),
+            )  # fmt: skip
+        self.backup_admin = BackupAdmin(self, self.backup, config.log.public_logs)
+        self._versions = VersionKeeper(self, self.deployment_admin, config.workers, clock_ms)
+        cluster = ClusterAdmin(self)
+        self.queries = Queries(self, cluster.status, partial(list_workers, self), config.invoker.protocol_max)
+        self.administration = AdminServicer(
+            self, config, self.security.deny, cluster=cluster, query=self.queries.answer
+        )
+        self._token_audit = TokenAudit(self.security.tokens, self.administration.audit, Path(config.node.data_dir))
+
+    def _build_grpc_server(self) -> None:
+        tokens, administration, layout = self.security.tokens, self.administration, self._layout
+        self._workers = WorkersServicer(self, tokens, administration.audit)
+        log_servicer = LogServicer(self.public_logs, self._grpc_address, self._history)
+        self._log_proxy = None if layout is None or layout.is_first else LogProxy(layout.public_logs_address)
+        logs = log_service(log_servicer) if self._log_proxy is None else self._log_proxy.service
+        services = ingress_service(self.grpc_ingress), admin_service(administration), logs
+        self.grpc = GrpcServer(
+            *services,
+            workers_service(self._workers),
+            tokens=tokens,
+            shared=layout is not None,
+            audit=administration.audit,
+        )
+
+    def _build_admin_server(self, config: Config, ingress_http: IngressHttp, signing_key: SigningKey) -> None:
+        tokens, administration = self.security.tokens, self.administration
+        self._siblings = None if self._process is None else SiblingStatus(self, self._process)
+        rest = Rest(administration, self.queries)
+        admin_http = AdminHttp(self, rest, self._siblings)
+        serve_admin = guard_http(admin_http, tokens, rest.permission, *PROBES, checks_services=True)
+        secure = self.security.clients is not None
+        ui_calls = ingress_http if tokens is None else AuditedIngress(ingress_http, self.ingress, administration.audit)
+        serve_ui_calls = guard_http(ui_calls, tokens, Permission.CALL, checks_services=True)
+        ui_sessions = None if tokens is None else Sessions(tokens, config.security)
+        self._session_sharing: SessionSharing | None = None
+        if ui_sessions is not None:
+            self._session_sharing = SessionSharing(ui_sessions, self.router, signing_key, Path(config.node.data_dir))
+        sign_in = SignIn(
+            ui_sessions,
+            self.security.provider,
+            secure=secure,
+            grpc_port=lambda: self.grpc.port,
+            namespaces=lambda: self.catalog.namespace_names,
+        )
+        pages = Pages(serve_admin, serve_ui_calls, sign_in)
+        self.admin = HttpServer("admin", pages, ADMIN_LIMITS)
+
+    def _internal_methods(self, signing_key: SigningKey) -> Handlers:
+        """Return the handlers of the methods between nodes that the admin service does not implement itself."""
+        return {
+            **SIGNING_KEY.served_by(signing_key.serve),
+            **SERVED_VERSIONS.served_by(self._versions.serve),
+            **self.queries.internal_methods,
+            **self._workers.internal_methods,
+            **({} if self._siblings is None else self._siblings.internal_methods),
+            **({} if self._session_sharing is None else SHARE_SESSIONS.served_by(self._session_sharing.serve)),
+        }
 
     @classmethod
     async def start(cls, config: Config, process: SupervisedProcess | None = None) -> Node:
@@ -472,13 +501,9 @@ class Node:
             processor.start()
         if self._fabric is not None:
             self._remote = self._fabric.requests(self.router, self.grpc.port, self.deployments)
-            self.maintenance.others = NodeRequests(self._fabric.links, self._answer_node)
+            self.others = NodeRequests(self._fabric.links, self._answer_node)
             format_of = self.log.format_of
-            self._workers.relay = Relay(
-                self._fabric.links, self.sessions, lambda node: format_of(node) >= WORKER_ROSTER_FORMAT
-            )
-            if self._siblings is not None:
-                self._siblings.others = self.maintenance.others
+            self.relay = Relay(self._fabric.links, self.sessions, lambda node: format_of(node) >= WORKER_ROSTER_FORMAT)
         self.deployments.start()
         self.metadata = coordinate(
             config=self.config, fabric=self._fabric, http=self.http.port, grpc=self.grpc.port, admin=self.admin.port,
@@ -544,7 +569,7 @@ class Node:
 
     async def _answer_node(self, method: str, request: bytes) -> bytes:
         """Serve an admin request that a peer addressed to this node rather than to a leader. Raises AdminError."""
-        known = self._internal_methods.get(method)
+        known = self.administration.internal_methods.get(method)
         return await (self.maintenance.serve_local(method, request) if known is None else known(request))
 
     def _history(self) -> str:

@@ -86,6 +86,9 @@ class WorkersNode(AdminNode, Protocol):
     def deployment_admin(self) -> DeploymentAdmin: ...
     @property
     def deployments(self) -> CatalogCache: ...
+    @property
+    def relay(self) -> Relay | None:
+        """None until this node is linked with others."""
 
 
 class _SessionEnd(Protocol):
@@ -158,12 +161,14 @@ class _RelayedSession:
 class WorkersServicer:
     def __init__(self, node: WorkersNode, tokens: Tokens | None, audit_log: audit.AuditLog) -> None:
         self._audit = audit_log
-        self.relay: Relay | None = None
-        """Set once this node is linked with others."""
         self._node = node
         self._tokens = tokens
         self._sessions: set[_SessionEnd] = set()
         self._closed = False
+        self.internal_methods = {
+            **REGISTER_WORKER.served_by(self.register_at_leader),
+            **REGISTER_IN_NAMESPACE.served_by(self.register_at_leader),
+        }
 
     def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handler of each method, by name. A session's messages are passed on as bytes."""
@@ -280,7 +285,7 @@ class WorkersServicer:
         if not self._node.router.alone and self._node.metadata is not None:
             rows = self._node.metadata.view.nodes.values()
             nodes |= {row.name: row.addresses.grpc for row in rows if row.state is not NodeState.REMOVED}
-        relay = self.relay
+        relay = self._node.relay
         reachable = [name for name in nodes if name == self._node.name or (relay is not None and relay.reaches(name))]
         return pb.ListNodesResponse(nodes=nodes, reachable=reachable)
 
@@ -369,7 +374,7 @@ class WorkersServicer:
             await _abort(context, grpc.StatusCode.UNAVAILABLE, STOPPING)
         if wanted == own:
             return self._node.sessions.workers_of(version).accept(worker, "", wake)
-        relay = self.relay
+        relay = self._node.relay
         if relay is not None and relay.reaches(wanted) and metadata.get(workers.RELAY_METADATA) != "1":
             await _abort(context, grpc.StatusCode.ABORTED, f"this is {own}")
         tunnel = None if relay is None else relay.open(wanted, version, worker)

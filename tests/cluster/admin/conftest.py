@@ -171,6 +171,7 @@ class MemoryNode:
     log = None
     metadata = None
     reconciler = None
+    others = None
 
     def __init__(self) -> None:
         self.now_ms = NOW_MS
@@ -180,7 +181,7 @@ class MemoryNode:
         self.invokers: dict[int, Invoker] = {}
         self.router = Router(PARTITIONS)
         self.maintenance = ReplicaMaintenance(self)
-        self.backup_admin = BackupAdmin(self, None, 0, lambda: None)
+        self.backup_admin = BackupAdmin(self, None, 0)
         self.stalled: dict[int, StalledInvocations] = {}
         self.movers = {}
         self.attempts = AttemptCounts()

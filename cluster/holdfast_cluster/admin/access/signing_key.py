@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Mapping
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.node_methods import BYTES, NOTHING, NodeMethod
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.routing.router import Router
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
@@ -24,16 +26,18 @@ FETCH_SECONDS_MAX = 5.0
 
 
 class SigningKey:
-    def __init__(self, node: AdminNode) -> None:
-        self._node = node
+    def __init__(self, router: Router, processors: Mapping[int, PartitionProcessor]) -> None:
+        self._router = router
+        self._processors = processors
         self._key: bytes | None = None
         self._creating = asyncio.Lock()
 
     async def get(self) -> bytes:
         """Return the key. It never changes, so a node fetches it only once. Raises AdminError."""
         if self._key is None:
-            router = self._node.router
-            self._key = await SIGNING_KEY.at_leader(router, CATALOG_PARTITION, None, seconds_max=FETCH_SECONDS_MAX)
+            self._key = await SIGNING_KEY.at_leader(
+                self._router, CATALOG_PARTITION, None, seconds_max=FETCH_SECONDS_MAX
+            )
         return self._key
 
     async def serve(self, _: None) -> bytes:
@@ -49,8 +53,8 @@ class SigningKey:
             return key
 
     def _stored(self) -> bytes | None:
-        return self._node.processors[CATALOG_PARTITION].storage.get(t.DOCUMENTS, b"", DOCUMENT.encode())
+        return self._processors[CATALOG_PARTITION].storage.get(t.DOCUMENTS, b"", DOCUMENT.encode())
 
     async def _put(self, name: str, content: bytes | None) -> None:
-        processor = self._node.processors[CATALOG_PARTITION]
+        processor = self._processors[CATALOG_PARTITION]
         await submit_command(processor, lambda number: PutDocument(name, content, number))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable
 from hashlib import sha256
 
 from holdfast_cluster.admin.commands import submit_command
@@ -40,14 +39,14 @@ async def ask_archive_name(router: Router) -> str:
         raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
 
 
-async def ask_other_backups(node: AdminNode, others: NodeRequests | None, inquiry: Inquiry) -> list[Answer]:
+async def ask_other_backups(node: AdminNode, inquiry: Inquiry) -> list[Answer]:
     """Return the answers of the other nodes to this node's recorder."""
-    responses = await ask_other_nodes(node, others, BACKUP_INQUIRY, inquiry)
+    responses = await ask_other_nodes(node, BACKUP_INQUIRY, inquiry)
     answers = [each for each in responses.values() if each is not None]
     marked = {mark.number for answer in answers for mark in answer.marks}
     if inquiry.wanted.keys() - marked:
         for name in (name for name, response in responses.items() if response is None):
-            answers += await _ask_earlier_release(others, name)
+            answers += await _ask_earlier_release(node.others, name)
     return answers
 
 
@@ -86,7 +85,6 @@ class BackupAdmin:
         node: AdminNode,
         backup: NodeBackup | None,
         public_logs: int,
-        others: Callable[[], NodeRequests | None],
     ) -> None:
         """``backup`` is None if this node has no ``backup.url``."""
         self.between_nodes: Handlers = {
@@ -98,7 +96,6 @@ class BackupAdmin:
         self._node = node
         self._backup = backup
         self._groups = [*range(node.router.partitions), *map(public_log_group, range(public_logs))]
-        self._others = others
         self._naming = asyncio.Lock()
 
     async def status(self) -> pb.BackupStatus:
@@ -150,9 +147,7 @@ class BackupAdmin:
         return pb.FlushBackupResponse(complete=True, status=await self.status())
 
     async def _reports(self) -> dict[str, pb.BackupStatus]:
-        own, others = await asyncio.gather(
-            self._status_here(None), ask_other_nodes(self._node, self._others(), BACKUP_OF_NODE, None)
-        )
+        own, others = await asyncio.gather(self._status_here(None), ask_other_nodes(self._node, BACKUP_OF_NODE, None))
         return {self._node.name: own} | {node: answer for node, answer in others.items() if answer is not None}
 
     # ------------------------------------------------------------ requests of other nodes

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
 from holdfast_cluster.admin.node_methods import BYTES, NodeMethod, as_json
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.metrics.history import RINGS, Point, merged
 from holdfast_cluster.routing.admin_error import InvalidRequest
 from holdfast_cluster.security.caller import Caller
@@ -27,13 +27,13 @@ class ClusterHistory(NamedTuple):
     """The nodes that have started within the period, with that time."""
 
 
-async def cluster_history(node: AdminNode, others: NodeRequests | None, minutes: int, caller: Caller) -> ClusterHistory:
+async def cluster_history(node: AdminNode, minutes: int, caller: Caller) -> ClusterHistory:
     """Raises InvalidRequest."""
     if minutes not in RINGS:
         raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
     rings, statuses = await asyncio.gather(
-        ask_other_nodes(node, others, HISTORY_OF_NODE, minutes),
-        ask_other_nodes(node, others, STATUS_OF_NODE, None),
+        ask_other_nodes(node, HISTORY_OF_NODE, minutes),
+        ask_other_nodes(node, STATUS_OF_NODE, None),
     )
     encoded, started_ms = [node.history.encoded(minutes)], {node.name: node.started_at_ms}
     for name, ring in rings.items():

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from holdfast_cluster.admin.leader_requests import UNKNOWN_METHOD
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests
+from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import (
     AdminError,
     InvalidRequest,
@@ -48,8 +48,6 @@ class ReplicaMaintenance:
     """Runs a maintenance request on a partition's leader for all its replicas, and serves the part of the local one."""
 
     def __init__(self, node: AdminNode) -> None:
-        self.others: NodeRequests | None = None
-        """None in a cluster of one node."""
         self._node = node
 
     # ------------------------------------------------------------ on the leader, for all replicas
@@ -144,8 +142,8 @@ class ReplicaMaintenance:
         return name, match
 
     async def _ask(self, name: str, method: str, request: MaintenanceRequest) -> bytes:
-        assert self.others is not None, "another node hosts the partition"
-        return await self.others.ask(name, request.partition, method, request.SerializeToString())
+        assert self._node.others is not None, "another node hosts the partition"
+        return await self._node.others.ask(name, request.partition, method, request.SerializeToString())
 
     # ------------------------------------------------------------ on each replica
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.config.rules import NODE_NAME
 from holdfast_cluster.coordination.metadata import (
     REPLICATION_MAX,
@@ -338,9 +338,9 @@ TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", NOTHING, as_protobuf(pb.ListTrou
 """The internal method that returns the problems that one node observes."""
 
 
-async def cluster_troubles(node: AdminNode, others: NodeRequests | None) -> pb.ListTroublesResponse:
-    """Collect the problems of all nodes, and merge duplicates. ``others`` is None in a cluster of one node."""
-    responses = await ask_other_nodes(node, others, TROUBLES_OF_NODE, None)
+async def cluster_troubles(node: AdminNode) -> pb.ListTroublesResponse:
+    """Collect the problems of all nodes, and merge duplicates."""
+    responses = await ask_other_nodes(node, TROUBLES_OF_NODE, None)
     reports = [
         local_troubles(node),
         *(each for each in responses.values() if each is not None),

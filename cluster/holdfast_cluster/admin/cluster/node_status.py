@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_cluster.admin.cluster.membership import count_running
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_log.types import server_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_proto import admin_pb2 as pb
@@ -24,10 +24,10 @@ def local_status(node: AdminNode) -> pb.StatusResponse:
     )
 
 
-async def add_other_processes(status: pb.StatusResponse, node: AdminNode, others: NodeRequests | None) -> None:
+async def add_other_processes(status: pb.StatusResponse, node: AdminNode) -> None:
     """Extend a process's status to its server, because a client can't choose which process it reaches."""
     status.node = server_of(node.name)
-    responses = await ask_other_nodes(node, others, STATUS_OF_NODE, None, server=status.node)
+    responses = await ask_other_nodes(node, STATUS_OF_NODE, None, server=status.node)
     for response in filter(None, responses.values()):
         status.partitions.extend(response.partitions)
     status.partitions.sort(key=lambda each: each.partition)

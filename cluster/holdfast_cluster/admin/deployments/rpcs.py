@@ -104,7 +104,7 @@ class DeploymentRpcs:
     @operation(READ, restriction=restrictions.list_workers, rest="GET /workers")
     async def ListWorkers(self, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
         """List the versions of workers, and the workers that are connected."""
-        return await list_workers(self._node, self._node.maintenance.others)
+        return await list_workers(self._node)
 
     async def _serve_workers(self, _: None) -> pb.ListWorkersResponse:
         return local_workers(self._node)

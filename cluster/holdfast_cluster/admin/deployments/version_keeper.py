@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_json
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.config.config import WorkersConfig
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -36,13 +36,11 @@ class VersionKeeper:
         self,
         node: AdminNode,
         deployments: DeploymentAdmin,
-        others: Callable[[], NodeRequests | None],
         config: WorkersConfig,
         clock_ms: Callable[[], int],
     ) -> None:
         self._node = node
         self._deployments = deployments
-        self._others = others
         self._clock_ms = clock_ms
         self._count_seconds = config.remove_after_ms / 1000 / COUNTS_PER_PERIOD
         self._presence = Presence(grace_ms=config.grace_ms, remove_after_ms=config.remove_after_ms)
@@ -80,7 +78,7 @@ class VersionKeeper:
     async def _follow_workers(self) -> None:
         reports, before = [self._served_here()], self._node.catalog
         if {version_at(each.address) for each in before.deployments.values()} - {None, *_responsive(reports)}:
-            answers = await ask_other_nodes(self._node, self._others(), SERVED_VERSIONS, None)
+            answers = await ask_other_nodes(self._node, SERVED_VERSIONS, None)
             reports += [each for each in answers.values() if each is not None]
             reports.append(self._served_here())
         silent_ms = {version: ms for report in reports for version, ms in report.items()}

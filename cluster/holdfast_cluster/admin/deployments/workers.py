@@ -15,7 +15,7 @@ from holdfast_cluster.admin.deployments.queues import local_queues, merged_queue
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced
@@ -52,9 +52,9 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
     return response
 
 
-async def list_workers(node: AdminNode, others: NodeRequests | None) -> pb.ListWorkersResponse:
+async def list_workers(node: AdminNode) -> pb.ListWorkersResponse:
     """Return all registered versions, oldest first, each with its connected workers, and the queues."""
-    answers = await ask_other_nodes(node, others, WORKERS_OF_NODE, None)
+    answers = await ask_other_nodes(node, WORKERS_OF_NODE, None)
     reports = [answer for answer in answers.values() if answer is not None]
     reports.append(local_workers(node))
     reported = [version for report in reports for version in report.versions]
@@ -106,7 +106,7 @@ def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
 
 
 async def with_workerless_invocations(
-    node: AdminNode, others: NodeRequests | None, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
+    node: AdminNode, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
 ) -> list[pb.Trouble]:
     """Return ``troubles``, completed with all unfinished invocations of the versions that have no worker.
 
@@ -115,7 +115,7 @@ async def with_workerless_invocations(
     found = list(troubles)
     if not any(version_at(each.address) for each in node.catalog.deployments.values()):
         return found
-    versions = (await list_workers(node, others)).versions
+    versions = (await list_workers(node)).versions
     vacant = [each.deployment for each in versions if not each.workers]
     if not vacant:
         return found

@@ -215,7 +215,7 @@ class ErasureTracker:
         marks = tuple(map(max, zip(*(each.deleted for each in self._batch), strict=True)))
         for partition, index in enumerate(marks):
             await run_step(node.router, partition, Trim(index))
-        answers = await ask_other_nodes(node, node.maintenance.others, SCRUB_NODE, marks)
+        answers = await ask_other_nodes(node, SCRUB_NODE, marks)
         answers[node.name] = await self._scrubber.serve(marks)
         silent = ["it does not answer; start it, or remove it and destroy its disk"]
         left = [

@@ -24,14 +24,13 @@ METRICS_SECONDS_MAX = 4.0
 
 class ProcessNode(NodeStatus, Protocol):
     metadata: Coordination | None
+    others: NodeRequests | None
 
 
 class SiblingStatus:
     """Implements `ServerStatus` in process 0, and answers its requests in the other processes."""
 
     def __init__(self, node: ProcessNode, process: SupervisedProcess) -> None:
-        self.others: NodeRequests | None = None
-        """None until the node is connected to other nodes."""
         self.internal_methods: Handlers = {
             **READINESS.served_by(self._own_readiness),
             **METRICS.served_by(lambda _: self._own_page([])),
@@ -76,7 +75,7 @@ class SiblingStatus:
         self, method: NodeMethod[None, ResponseT], seconds_max: float
     ) -> dict[str, ResponseT | None]:
         """Return the response of each other process that should be running, or None if it does not respond."""
-        layout, metadata, others = self._process.layout, self._node.metadata, self.others
+        layout, metadata, others = self._process.layout, self._node.metadata, self._node.others
         if others is None or metadata is None or not self._process.may_expand():
             return {}
         wanted, members = layout.server.node.processes, metadata.view.nodes

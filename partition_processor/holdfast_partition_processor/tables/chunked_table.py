@@ -122,6 +122,7 @@ class ChunkedTable:
         self._decode = chunks_of(table).decoder().decode
         self._decode_cut = msgspec.msgpack.Decoder(tuple[CutFrame]).decode
         self._compressor = Compressor(LEVEL)
+        self._last_owner = (b"", b""), b""  # The id and encoded row that `_stored_group` last read, and its result.
 
     def for_thread(self) -> ChunkedTable:
         values = None if self._values is None else self._values.for_thread()
@@ -166,9 +167,20 @@ class ChunkedTable:
             yield group, chain.from_iterable(sorted(chunk.items()) for _, chunk in chunks)
 
     def _stored_group(self, reader: Any, group: bytes) -> bytes | None:
-        """Return the group of the chunks of the invocation that the file has under this id, if it has one."""
-        row = self._invocations.get(reader, b"", group)
-        return None if row is None else _time_ordered_key(group, row)
+        """Return the group of the chunks of the invocation that the file has under this id, if it has one.
+
+        The row of a parent grows with the calls that it awaits, so it is not decoded again for each of their entries.
+        """
+        encoded = self._invocations.get_encoded(reader, b"", group)
+        if encoded is None:
+            return None
+        owner, dated = self._last_owner
+        if owner != (group, encoded):
+            row = self._invocations.get(reader, b"", group)
+            assert row is not None
+            dated = _time_ordered_key(group, row)
+            self._last_owner = (group, encoded), dated
+        return dated
 
     def _chunk_at(self, reader: Any, dated: bytes, sub: bytes) -> tuple[bytes | None, Rows]:
         """Return the key and rows of the chunk whose range has ``sub``, or None and no rows after the last chunk."""

@@ -15,6 +15,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables import chunked_table
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
+from holdfast_partition_processor.tables.stored_table import StoredTable
 from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
 from tests.partition_processor.machine.test_random_logs import PARTITIONS, World
 from tests.waiting import until
@@ -135,3 +136,20 @@ async def test_an_idle_partition_migrates_by_itself_and_drops_rows_without_an_in
     await until(lambda: stored_rows(store)["journal"] == 0)
     assert list(store.scan_groups(t.JOURNAL, b"")) == ids[::2]
     await scheduler.finish()
+
+
+async def test_look_ups_in_one_journal_decode_its_invocation_once(tmp_path, monkeypatch):
+    """The row of a parent lists each call that it awaits, so reading its calls would take quadratic time."""
+    store, id = LmdbStore.open(tmp_path, partition=0), b"p" * 24
+    store.put(t.META, b"", t.FORMAT, 4)
+    store.put(t.INVOCATIONS, b"", id, invocation(id, 1, 1))
+    for number in range(20):
+        store.put(t.COMPLETED_COMMANDS, id, bytes((number,)), number)
+    await store.flush(1)
+    view, decoded, get = await store.view(), [], StoredTable.get
+    monkeypatch.setattr(StoredTable, "get", lambda table, *key: decoded.append(table.name) or get(table, *key))
+
+    assert [view.get(t.COMPLETED_COMMANDS, id, bytes((number,))) for number in range(20)] == list(range(20))
+    assert decoded.count(t.INVOCATIONS.name) == 1
+    view.close()
+    await store.close()

@@ -1,7 +1,6 @@
 """The names by which a node and Holdfast's own SDK recognise each other over HTTP; see docs/endpoint-protocol.md.
 
-An *app* is a process that runs handlers with that SDK. A node first *discovers* the app's services, and then sends one
-request per *attempt*, which is one run of a handler.
+A node first *discovers* the app's services, and then sends one request per attempt.
 """
 
 MANIFEST_TYPE = b"application/vnd.holdfast.manifest.v1+proto"

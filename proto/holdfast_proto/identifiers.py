@@ -3,8 +3,6 @@
 An invocation id is 24 bytes: the partition key (u64, big-endian), which routes it, then 16 bytes that make it unique.
 It is written as ``inv_1`` + base62 of the key (11 characters) + base62 of the rest (22). An awakeable id is an
 invocation id with the index of the signal that completes it: ``sign_1`` + base64url without padding.
-
-An *awakeable* is a result that a handler waits for and that another party supplies by its id.
 """
 
 from __future__ import annotations

@@ -11,8 +11,7 @@ invocation. A filter that is present and empty is an error, because it usually c
 
 The command line imports this module when it starts, so it must not import gRPC or protobuf.
 
-A *scope* is an optional namespace for keys: the same key in two scopes names two objects. An invocation is *pinned* to
-the deployment (the version of an app) on which it started.
+An invocation is *pinned* to the deployment (the version of an app) on which it started.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ so a short stream never causes a Credit frame. A stream's last frame and its con
 send only what their balance covers, and send a frame larger than the window only when all credit is back. For them,
 `settle` returns the remainder once everything received has been consumed.
 
-An *app* is a process that runs handlers. Each stream carries one *attempt*, which is one run of a handler. A *flush* is
-one message on the connection; it holds *pieces*, each a run of whole frames of one stream.
+Each stream carries one attempt. A *flush* is one message on the connection; it holds *pieces*, each a run of whole
+frames of one stream.
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ A relayed session depends on two nodes, so the worker keeps trying the other rou
 A starting worker sends its hellos only when it has tried to reach each node that is up. If it took work from the first
 at once, a change of leader could hand that work to a node that does not know this worker, and would start it again.
 
-A *worker* is an app that connects to the nodes instead of listening for them. A *session* is one long gRPC call over
-which a node starts *attempts*, single runs of handlers. *Seeds* are the addresses that the worker was given.
+*Seeds* are the addresses that the worker was given.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ The node opens their streams directly after each other, and each names the one b
 waits here until its predecessor has sent End. If the predecessor ends in another way, the node resets the attempt.
 Pipelines run in the process's time slices, so that slow handlers hold up neither the answers ahead nor other calls.
 
-A *virtual object* is a key with state, whose exclusive handlers run one at a time; its *holder* is the call that runs
-now. Each *attempt* (one run of a handler) has its own stream in the session with the node. End is the frame that
-reports its completion, and *credit* is the number of bytes that flow control still lets it send.
+A virtual object's *holder* is the exclusive call that runs now. Each attempt has its own stream in the session with the
+node, and End is the frame that reports its completion.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Runs an app's sessions on gRPC calls, and drains them. Either side may have started a call: see the two subclasses,
 `Servicer` for an endpoint that nodes dial, and `Connector` for a worker.
-
-A *session* is one long gRPC call over which a node starts *attempts*, single runs of handlers. An *endpoint* is an app
-that listens for nodes, and a *worker* is one that connects to them.
 """
 
 from __future__ import annotations

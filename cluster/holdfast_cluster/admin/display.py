@@ -1,7 +1,4 @@
-"""Formats values for operators: short and printable, with their size if they are not shown in full.
-
-A *scope* is an optional namespace for keys: the same key in two scopes names two objects.
-"""
+"""Formats values for operators: short and printable, with their size if they are not shown in full."""
 
 from __future__ import annotations
 

@@ -6,8 +6,7 @@ has not uploaded, up to a limit. If they were trimmed anyway, it records a gap a
 
 Chunks and snapshots have a task each, so that a large snapshot does not increase the lag.
 
-A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly). A *chunk*
-is one stored object with consecutive entries of its log.
+A *chunk* is one stored object with consecutive entries of a Raft group's log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters.
 
 The *voters* are the members of the Raft group that replicates the cluster metadata, and the *controller* is their
-leader. A *server* may run several processes, each of which is a node.
+leader.
 """
 
 from __future__ import annotations

@@ -6,9 +6,6 @@
 
 It holds only what can be rebuilt: nodes announce themselves again, and placements are computed again. A partition's
 actual voters are recorded in its own log. So a row that is late, lost or wrong costs time, never data.
-
-The *controller* is the leader of the Raft group that replicates the metadata. A *server* may run several processes,
-each of which is a node.
 """
 
 from __future__ import annotations

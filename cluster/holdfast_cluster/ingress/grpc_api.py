@@ -5,7 +5,7 @@ iteration in one message, because a gRPC message costs a hundred times as much a
 are for convenience.
 
 Invoke waits for the handler's result, Send only until the invocation is durable, and Attach for the result of an
-existing invocation. An *awakeable* is a one-time result that a handler waits for and that a client supplies by its id.
+existing invocation.
 """
 
 from __future__ import annotations

@@ -8,9 +8,7 @@
 
 The source shows what failed: the ingress (nothing was started, unless x-restate-id names an invocation) or the handler.
 
-A *call* waits for the handler's result, and a *send* only until the invocation is durable. A *scope* is a namespace for
-keys, and a *limit key* names a concurrency limit within it. An *awakeable* is a one-time result that a handler waits
-for and that a client supplies by its id.
+A *call* waits for the handler's result, and a *send* only until the invocation is durable.
 """
 
 from __future__ import annotations

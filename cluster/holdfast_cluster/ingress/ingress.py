@@ -8,9 +8,7 @@ A repeated idempotency key gets the result of the first call. Repeating it with 
 the result of other input would hide, so it is refused with 422. (Restate returns the first result.) The check reads the
 stored input, so it applies only while the journal is retained.
 
-A *call* waits for the handler's result, and a *send* only until the invocation is durable. A request's *question* is
-the operation that it asks of the partition's leader. An invocation's *flow* holds its limits, priority, fairness key
-and expiry. An *awakeable* is a one-time result that a handler waits for and that a client supplies by its id.
+A *call* waits for the handler's result, and a *send* only until the invocation is durable.
 """
 
 from __future__ import annotations

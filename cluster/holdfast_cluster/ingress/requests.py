@@ -1,8 +1,4 @@
-"""Client requests that wait at the ingress, for a result or until an invocation or a signal is durable.
-
-A request's *question* is the operation that it asks of a partition's leader, and the *answer* is the leader's response.
-An *awakeable* is a one-time result that a handler waits for and that a client supplies by its id.
-"""
+"""Client requests that wait at the ingress, for a result or until an invocation or a signal is durable."""
 
 from __future__ import annotations
 

@@ -8,10 +8,8 @@ Calls have two forms. Parsing the short one requires knowing which services are 
 All other routes are under ``/restate`` or its alias ``/holdfast``; no service can have these names. They respond
 exactly as Restate does, including its errors, while the short form retains its released behaviour.
 
-A *call* waits for the handler's result, and a *send* only until the invocation is durable. A *scope* is a namespace for
-keys, such as a tenant, and a *limit key* names the concurrency limit within the scope that the call counts against. An
-*awakeable* is a one-time result that a handler waits for and that a client supplies by its id; a *signal* is a named
-message to an invocation. Restate is the engine whose HTTP API this one is compatible with.
+A *call* waits for the handler's result, and a *send* only until the invocation is durable. Restate is the engine whose
+HTTP API this one is compatible with.
 """
 
 from __future__ import annotations

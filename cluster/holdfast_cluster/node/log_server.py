@@ -1,7 +1,4 @@
-"""A node with the role ``log``: it serves public logs, health and metrics, and has no partition processors.
-
-A *public log* is a replicated append-only log of records that clients use directly.
-"""
+"""A node with the role ``log``: it serves public logs, health and metrics, and has no partition processors."""
 
 from __future__ import annotations
 

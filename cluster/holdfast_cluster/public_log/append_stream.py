@@ -7,9 +7,6 @@
          └── waits while too much is unanswered or not yet proposed
 
 A gRPC message costs a hundred times as much as a record in it, so nothing here is done per record.
-
-A *public log* is a replicated append-only log of records that clients use directly. A *producer* is a client that names
-itself and numbers its records, so that the log recognises those that it sends again.
 """
 
 from __future__ import annotations

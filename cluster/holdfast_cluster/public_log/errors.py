@@ -1,7 +1,4 @@
-"""Converts a public log's errors to gRPC statuses, with the details that log.proto specifies.
-
-A *public log* is a replicated append-only log of records that clients use directly.
-"""
+"""Converts a public log's errors to gRPC statuses, with the details that log.proto specifies."""
 
 from __future__ import annotations
 

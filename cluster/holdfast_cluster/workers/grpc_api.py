@@ -5,7 +5,7 @@ another node, as it does behind a load balancer, is refused so that the worker c
 asks for that.
 
 A *worker* is a process of an app that dials the cluster instead of being dialled, and registers its code as a
-*version*. A *session* is the bidirectional stream on which one node has it run handlers.
+*version*.
 """
 
 from __future__ import annotations

@@ -9,9 +9,6 @@ node's memory nor the link that forwarded requests share.
 
 Nodes also tell each other which workers they have. A worker that has reached a linked node can reach this one through
 it, so a leader waits for that worker before it concludes that nobody has an invocation's steps.
-
-A *worker* is a process of an app that dials the cluster, and a *session* is the stream on which one node has it run
-handlers.
 """
 
 from __future__ import annotations

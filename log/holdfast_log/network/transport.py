@@ -5,8 +5,8 @@ lost, and reordered across a reconnection; the groups recover from that. Heartbe
 may pass a large message. Otherwise those sent in one loop iteration travel together. A transport never blocks and its
 queues are bounded: when a peer falls behind, entries are dropped first (`on_dropped`).
 
-A `Parcel` is a message with the number of its Raft group. *Links* are separate connections for the layers above the
-log. In the handshake (`Hello`), ``incarnation`` identifies a node's write-ahead log, and ``boot`` its process starts.
+*Links* are separate connections for the layers above the log. In the handshake (`Hello`), ``incarnation`` identifies a
+node's write-ahead log, and ``boot`` its process starts.
 """
 
 from __future__ import annotations

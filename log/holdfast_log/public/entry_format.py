@@ -16,8 +16,7 @@
 
 Records are never parsed: a request's bytes are joined here and sliced again for a reader.
 
-A public log stores users' records, numbered by *offset*, in Raft entries. A *trim* discards the oldest records. A
-*producer* is a named writer that numbers its records with *sequences*, so that duplicates can be detected.
+A public log stores users' records, numbered by *offset*, in Raft entries. A *trim* discards the oldest records.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The errors of public logs. The messages are for users, and the attributes for programs.
-
-A *public log* is a replicated sequence of users' records, addressed by offset. A *producer* is a named writer that
-numbers its records with *sequences*, so that a repeated append is stored only once.
-"""
+"""The errors of public logs. The messages are for users, and the attributes for programs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The limits of public logs.
-
-A *public log* is a replicated sequence of users' records, which are batched into the entries of one Raft group.
-"""
+"""The limits of public logs."""
 
 from __future__ import annotations
 

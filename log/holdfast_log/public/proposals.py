@@ -7,8 +7,7 @@
 If a proposal is refused, all waiting requests are refused too. Otherwise a producer's later request could overtake the
 refused one, whose retry would then look like a duplicate.
 
-A request appends users' records to a public log, or *trims* its oldest ones. A *producer* is a named writer that
-numbers its records with *sequences*, so that a repeated append is stored only once.
+A request appends users' records to a public log, or *trims* its oldest ones.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """One public log on this replica: the consumer of its group, and the operations that clients request.
 
-A *public log* is a sequence of users' records, numbered by offset and stored in the entries of one Raft group. A
-*producer* is a named writer that numbers its records with *sequences*, so that a repeated append is stored only once.
+A *public log* is a sequence of users' records, numbered by offset and stored in the entries of one Raft group.
 """
 
 from __future__ import annotations

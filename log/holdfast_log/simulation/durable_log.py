@@ -2,8 +2,6 @@
 
 A check that a promise is durable must not rely on the node that made it. This module decodes each flush once it is
 synced, with the WAL's own decoders, into one plain list per group.
-
-A *promise* is a vote or an acknowledgement, and a *flush* is the records of one write and fdatasync of the WAL.
 """
 
 from __future__ import annotations

@@ -8,9 +8,6 @@ at its offset       acknowledged records are at the offsets that were reported, 
 all readers alike   every reader of an offset reads the record that was appended there
 nothing missed      the reported end of the log covers everything acknowledged before the request
 ==================  ====================================================================================================
-
-A *public log* is a replicated sequence of users' records, numbered by offset. A *producer* is a named writer that
-numbers its own records with *sequences*, so that a retried append is stored only once.
 """
 
 from __future__ import annotations

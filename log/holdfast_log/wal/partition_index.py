@@ -6,8 +6,8 @@
     .........|=====|=====|=====|=======|
               terms, places and lengths at position index - first
 
-A *segment* is one file of the write-ahead log (WAL). Besides Raft's state, the index holds ``peers``, this node's notes
-of each member's disk and acknowledgements, and ``flagged``, which means that this disk has lost acknowledged data.
+Besides Raft's state, the index holds ``peers``, this node's notes of each member's disk and acknowledgements, and
+``flagged``, which means that this disk has lost acknowledged data.
 
 Before an old segment is deleted, its live entries are *moved*: copied to the current one. Each segment starts with a
 BOUNDS record of the log's extent and terms, so that recovery knows which entries to expect.

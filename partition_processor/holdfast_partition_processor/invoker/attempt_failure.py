@@ -5,9 +5,6 @@ exhausted::
 
     failed before    0        1        2      ...    max_attempts - 1
     then             initial  x factor x factor²     pause, unwind or give up
-
-An *attempt* is one run of a handler. Its *endpoint* is the app that runs it, and a *session* is the connection that all
-attempts at one process of that app share.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far.
 
-Open has Holdfast's own fields, and Start those of Restate's protocol. A *scope* is a namespace for keys; `split`
-separates it from the key that the handler sees.
+Open has Holdfast's own fields, and Start those of Restate's protocol. `split` separates the scope from the key that the
+handler sees.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 The calculation itself is in `attempt_failure`. This module supplies its settings, time and random jitter.
 
-An *attempt* is one run of a handler. Its ``pin`` is the deployment (app version) to which the command binds the
-invocation. A *permit* is the right to run under a concurrency or rate limit.
+An attempt's ``pin`` is the deployment to which the command binds the invocation.
 """
 
 from __future__ import annotations

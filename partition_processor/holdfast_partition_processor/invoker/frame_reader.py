@@ -1,7 +1,4 @@
-"""Parses the frames that an endpoint sends for one attempt, and checks each against those before it.
-
-A *completion id* links a command to its later result.
-"""
+"""Parses the frames that an endpoint sends for one attempt, and checks each against those before it."""
 
 from __future__ import annotations
 

@@ -4,7 +4,6 @@ A caller holds its slot while it waits for its callee. If all slots are taken an
 progress until the callers' inactivity timeouts. So idle attempts are asked to suspend, the oldest first and at most one
 for each queued attempt. They are replayed when their results have arrived.
 
-An *attempt* is one run of a handler, and a *slot* is one of the places for attempts that may run at once.
 ``half_close`` sends the request to suspend.
 """
 

@@ -14,9 +14,8 @@ The commands of a speculative attempt carry the object's count of interruptions,
 accepts all of them if no InboxInterrupted precedes the call's StartAttempt, and none of them otherwise. A call whose
 attempt was dropped or discarded is started in the ordinary way when it gets the object.
 
-A virtual object runs one exclusive call at a time. That call is its *holder*, and the others wait in its *inbox*. An
-*attempt* is one run of a handler, and a *slot* is one of the places for attempts that may run at once. A ``group`` is
-the key of an object in the tables.
+A virtual object runs one exclusive call at a time. That call is its *holder*, and the others wait in its *inbox*. A
+``group`` is the key of an object in the tables.
 """
 
 from __future__ import annotations

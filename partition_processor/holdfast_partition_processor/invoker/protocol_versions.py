@@ -8,8 +8,6 @@
          Suspensions are trees of futures; see `machine.invocation.suspension`.
 
 An invocation stays with the version of its first attempt, because its journal is replayed to code that expects it.
-
-An *attempt* is one run of a handler, and a *deployment* is one registered version of an app.
 """
 
 from __future__ import annotations

@@ -13,9 +13,6 @@ waiting. The app suspends itself, because a reset could cut off a step that a no
 
 The attempt fails if the handler's policy is exhausted. It never ends while another step runs: then the failed step
 waits, or is retried under the permits that the invocation holds, unless one of its limits is set to 0.
-
-An *attempt* is one run of a handler, a *permit* is the right to run under a concurrency or rate limit, and *credit* is
-the number of bytes that flow control lets the app send.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ actions that would start its handler or deliver a result to it, so the end of ot
 
 A freeze exists only in the leader's memory and expires. If the kill never arrives, the actions are carried out late and
 in order; a new leader derives them from the tables.
-
-An *action* is a side effect that applying a log entry requests of the leader.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Journals, completions and results as formats 1 and 2 stored them, row by row, and their migration into chunks.
 
-A *chunk* stores many rows of one invocation as one LMDB value. A *write-back* writes a partition's changed rows to its
-file. In a row's key, ``group`` identifies the invocation and ``sub`` the row.
+In a row's key, ``group`` identifies the invocation and ``sub`` the row.
 
 While a partition's log has format 1 or 2, its file keeps that layout, so the node can be rolled back until the
 partition has a leader of this release. From the write-back that records format 3 on, each write-back moves some

@@ -1,13 +1,6 @@
 """`ApplyContext`, the first argument of every function of the state machine.
 
 Through it, a command reads and writes the partition's tables, sets timers, sends messages and requests actions.
-
-An *action* is a side effect, such as a reply or the start of a handler, that the leader carries out after the entry is
-applied. A *sink* is the address to which a result is delivered: a completion in the journal of the invocation that
-waits for it.
-
-A row is addressed by table, *group* (the rows that are read together; empty if the table is not divided) and *sub* (the
-row's key within its group), as in ``storage.get(table, group, sub)``.
 """
 
 from __future__ import annotations

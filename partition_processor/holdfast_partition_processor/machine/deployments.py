@@ -2,9 +2,7 @@
 
 These rows exist only in partition 0. Every node builds its in-memory `Catalog` from them.
 
-A *deployment* is one version of an app, with its services. A *document* is an opaque value that a program beside the
-nodes stores under a name. Rows are addressed by table, group (the rows that are read together, or empty) and sub (the
-row's key among them).
+A *document* is an opaque value that a program beside the nodes stores under a name.
 """
 
 from __future__ import annotations

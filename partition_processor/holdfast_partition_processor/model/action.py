@@ -2,9 +2,6 @@
 
 An action never changes state directly; its consequences return as commands. Losing an action is harmless, because a new
 leader derives it again from the tables (running invocations, timers, outbox).
-
-An *attempt* is one run of a handler; a *speculative* one starts while its call is still queued for a virtual object. A
-*permit* is the right to run under a concurrency or rate limit.
 """
 
 from __future__ import annotations

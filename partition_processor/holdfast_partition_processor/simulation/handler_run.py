@@ -3,8 +3,7 @@
 This is a minimal SDK. It issues one command at a time, and at each wait it either suspends or continues when the
 notification arrives. A journal that differs from the program raises `Violation`.
 
-An *attempt* is one run of a handler, and a *program* describes as data what the handler does. A *notification* carries
-the result of the command that has the same *completion id*. *Items* are values that a handler streams to its clients.
+A *program* describes as data what a handler does.
 """
 
 from __future__ import annotations

@@ -20,9 +20,8 @@ no run doubled      no due time of a schedule has two runs
 limit               no more invocations or steps run at once than their limit allows, across all partitions
 ==================  ====================================================================================================
 
-An *attempt* is one run of a handler, and an *action* is a side effect that applying an entry requests. Simulated
-handlers run *programs*, which add to a counter in their object, its *number*. A row's key is a ``group``, such as an
-object, and a ``sub`` within it. An invocation has a ``flow`` if it runs under a limit.
+Simulated handlers run *programs*, which add to a counter in their object, its *number*. An invocation has a ``flow`` if
+it runs under a limit.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 Each write is one synced transaction, which a crash leaves complete or absent. Rows are stored encoded, so that a
 restart exercises the same encoding as in production.
-
-A row's key has two parts: the ``group`` of rows that are read together, and its ``sub`` within that group. An *overlay*
-holds the rows that have changed since the previous write.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 `MemoryStorage` is enough for `apply`. `MemoryStore` replaces `LmdbStore`; it is never durable, so a restart replays the
 whole log.
-
-A row's key has two parts: its *group* names the rows that are read together, such as one object's state, and its *sub*
-names and orders the rows within the group.
 """
 
 from __future__ import annotations

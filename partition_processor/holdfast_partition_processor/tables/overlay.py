@@ -9,9 +9,6 @@
 A row or a tombstone hides the row with the same key in lower layers. A deleted group (`dropped`) hides all its rows in
 lower layers, but not those that were put afterwards. Rows are immutable, so the writing thread and the event loop may
 read a frozen overlay at the same time.
-
-A *write-back* writes an overlay to the file in one transaction. A row's key has two parts: its *group* names the rows
-that are read together, such as one object's state, and its *sub* names and orders the rows within the group.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Reading a row from the LMDB file costs as much as applying a command. A cached row is the row as of the latest
 write-back that has started, so it is valid only if no overlay (the unwritten changes; see `overlay`) has the key.
 
-A *write-back* writes an overlay to the file. The cached tables are not divided into groups of rows, so the second part
-of a row's key, its *sub*, identifies it.
+The cached tables are not divided into groups of rows, so the second part of a row's key, its *sub*, identifies it.
 """
 
 from __future__ import annotations

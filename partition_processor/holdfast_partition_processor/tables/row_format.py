@@ -1,8 +1,5 @@
 """The encoding of a table's row as an LMDB key and value.
 
-A row's key has two parts: its *group* names the rows that are read together, such as one object's state, and its *sub*
-names and orders the rows within the group.
-
 ::
 
     key    | group, escaped | 00 01 | sub                     plain

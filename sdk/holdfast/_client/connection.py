@@ -1,9 +1,6 @@
 """The interface between a client and a node, and a wrapper that applies the user's codec.
 
 `holdfast._client.ingress` implements it over gRPC, and `holdfast.testing` for a node in the same process.
-
-The *codec* transforms payloads, for example by encrypting them, so that nodes never see them. An *awakeable* is a
-future that a handler awaits and a client completes by its id.
 """
 
 from __future__ import annotations

@@ -13,10 +13,7 @@ entry of the node's log; see `HeldCommands`.
 An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node. While steps
 run, the report waits for their results, because the next attempt would have to run them again.
 
-An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far. A
-*speculative* attempt runs a call that is still queued on its virtual object, on the state that the call ahead of it
-left. A *detached* step has outlived an earlier attempt in this process, and is adopted instead of run again. A *permit*
-lets a step run under a cluster-wide limit.
+An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far.
 """
 
 from __future__ import annotations

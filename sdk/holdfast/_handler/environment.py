@@ -1,7 +1,4 @@
-"""The loop, executors, clocks and settings that the attempts of one process share.
-
-An *attempt* is one run of a handler, from the replay of its journal until it ends, fails or suspends.
-"""
+"""The loop, executors, clocks and settings that the attempts of one process share."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The identity and input of the running invocation, as used by contexts and log records.
-
-An *attempt* is one run of a handler; a retry or a resumption is a new one. A *completion id* numbers a step within its
-invocation, and *items* are the values that it emits to the invocation's stream.
-"""
+"""The identity and input of the running invocation, as used by contexts and log records."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@
 
 Routes are matched at the end of the path, because frameworks and proxies disagree on whether a prefix is removed.
 
-The *manifest* lists the app's services, handlers and schedules. An *attempt* is one run of a handler.
+The *manifest* lists the app's services, handlers and schedules.
 """
 
 from __future__ import annotations

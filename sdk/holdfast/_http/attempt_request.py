@@ -8,8 +8,6 @@
     response body   the attempt's frames
 
 In request-response mode no result can arrive, so the handler suspends as soon as it waits and no step runs.
-
-An *attempt* is one run of a handler. A *permit* is the node's permission to run a step under a cluster-wide limit.
 """
 
 from __future__ import annotations

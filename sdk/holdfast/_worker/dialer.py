@@ -1,7 +1,4 @@
-"""Opens a worker's connections to nodes, with TLS and a token, and explains why a connection or call has failed.
-
-A *worker* is an app that connects to the nodes instead of listening for them.
-"""
+"""Opens a worker's connections to nodes, with TLS and a token, and explains why a connection or call has failed."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Registers a worker's version, and then polls the cluster for the nodes with which the worker needs a session.
 
-A *worker* is an app that connects to the nodes instead of listening for them, and holds a *session* (one long gRPC
-call) with each. Its *version* names its code, and the cluster stores each version as a *deployment*. *Seeds* are the
-addresses that the worker was given.
+A worker holds a session with each node. Its *version* names its code, and the cluster stores each version as a
+*deployment*. *Seeds* are the addresses that the worker was given.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ when it runs is included, and the result does not depend on what has run so far.
 names or times. The main program counts only if it defines handlers, so that all entry scripts of a release agree.
 docs/deployment-rules.md has the definition for users.
 
-A *worker* is an app that connects to the nodes. Workers with the same version count as running the same code.
+Workers with the same version count as running the same code.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Each describes a problem and what is being done about it. A node is *silent* while the controller (the node that plans
 the placement) is not connected to it.
 
-A *trouble* is a problem that will not resolve by itself soon, such as paused invocations or an unreachable endpoint. A
-partition's ``going_on`` describes the placement change in progress, if any.
+A partition's ``going_on`` describes the placement change in progress, if any.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests.
 
-A *placement* names the nodes that should host a partition, and the one that should lead it. Each process of a *server*
-is a node. A *trouble* is a problem that will not resolve by itself soon, such as paused invocations or an unreachable
-endpoint.
+A *placement* names the nodes that should host a partition, and the one that should lead it.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ discovers the endpoint's services, plans the change, appends it to the log, and 
 Changes are serialized, because a plan is valid only for the catalog that it was made against. If another leader
 registers something meanwhile, `apply` numbers the revisions in log order.
 
-A *deployment* is one version of an app with its services. An invocation is *pinned* to the deployment on which it
-started. *Workers* are app processes that connect to the cluster; all workers of one version are one deployment.
+An invocation is *pinned* to the deployment on which it started.
 """
 
 from __future__ import annotations

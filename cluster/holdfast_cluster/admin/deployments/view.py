@@ -1,7 +1,6 @@
 """Converts deployments and services to the messages of admin.proto.
 
-A *deployment* is one version of an app with its services. The *catalog* holds all deployments, and the options that
-operators have overridden.
+The *catalog* holds all deployments, and the options that operators have overridden.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Workers are not stored anywhere: each node reports its own sessions, and the reports are merged by the worker's name.
 
-A *worker* is an app process that connects to the cluster to run handlers. All workers of one version are one
-deployment. A *trouble* is a problem that is reported to operators.
+All workers of one version are one deployment.
 """
 
 from __future__ import annotations

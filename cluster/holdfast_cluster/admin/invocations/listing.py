@@ -8,8 +8,7 @@ The tables have no other order, so a caller that needs the newest first has to r
 A page's work is limited by the rows examined, not by the rows found, so a page may have few or no invocations and still
 have a token. The scan yields to the event loop every few hundred rows.
 
-A row's key has two parts: the *group* (the rows that are read together) and the *sub* (the row's name among them). The
-INVOCATIONS table has only the empty group, and its sub is the invocation's id in sortable form.
+The INVOCATIONS table has only the empty group, and its sub is the invocation's id in sortable form.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 What it waits for is described at two levels of detail. The cost of a list must not depend on the length of journals, so
 a list names completions by number. The detail of one invocation searches the journal for their commands.
-
-A *completion* is the result of a journal command. An *attempt* is one run of the handler, and a *permit* the right to
-run under a limit. An *awakeable* is a result that a handler waits for, and that any client with its id can complete.
 """
 
 from __future__ import annotations

@@ -11,8 +11,7 @@ operator may have taken minutes to confirm.
 Order alone does not protect a caller, which would receive the failure of its waiting callee and continue before it is
 killed itself. So the first wave of a kill ends nothing, and freezes the invocations that have begun.
 
-A *frozen* invocation makes no progress for a while. A *permit* is the right to run under a limit, and the *invoker*
-runs a partition's handlers, a bounded number at a time.
+A *frozen* invocation makes no progress for a while.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Stores how far each Kafka subscription has read, as a document of partition 0.
 
 A bookmark outlives the consumer group's offset; `holdfast_cluster.sources.kafka` uses it to choose where to resume.
-
-A *document* is a named byte string in the replicated tables of partition 0.
 """
 
 from __future__ import annotations

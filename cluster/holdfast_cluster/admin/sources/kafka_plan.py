@@ -1,7 +1,6 @@
 """Stores the Kafka clusters and subscriptions that `holdfast kafka` reads, as documents of partition 0.
 
-A *document* is a named byte string in the replicated tables of partition 0. A subscription's *sink* is the handler that
-its records are sent to.
+A subscription's *sink* is the handler that its records are sent to.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Each process reports on its sources every few seconds (sources/progress.py). The
 reports in memory. Only the names of the sources are stored, as documents, so that a new leader also misses a process
 that died before it took over. A source is removed when its last process stops on purpose, or when an operator forgets
 it. A stored Kafka subscription needs no such document: it is expected to be read for as long as it exists.
-
-A *document* is a named byte string in the replicated tables of partition 0.
 """
 
 from __future__ import annotations

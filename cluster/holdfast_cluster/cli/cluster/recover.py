@@ -1,7 +1,7 @@
 """``holdfast cluster recover``
 
-A *group* is the Raft group of a partition or of a public log. Partitions may be recovered to different times, so the
-report also lists the messages between them that one side has lost.
+Partitions may be recovered to different times, so the report also lists the messages between them that one side has
+lost.
 """
 
 from __future__ import annotations

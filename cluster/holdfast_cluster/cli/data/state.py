@@ -1,7 +1,4 @@
-"""``holdfast state``
-
-A *scope* is an optional namespace for keys: the same key in two scopes names two objects.
-"""
+"""``holdfast state``"""
 
 from __future__ import annotations
 

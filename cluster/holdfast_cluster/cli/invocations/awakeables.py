@@ -1,7 +1,4 @@
-"""``holdfast awakeables``
-
-An *awakeable* is a result that a handler waits for, and that any client with its id can complete.
-"""
+"""``holdfast awakeables``"""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares.
-
-A *bookmark* records how far a Kafka subscription has read one Kafka partition.
-"""
+"""``holdfast restore``, and the parts of it that ``holdfast backup verify`` shares."""
 
 from __future__ import annotations
 

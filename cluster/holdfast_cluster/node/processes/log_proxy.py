@@ -2,8 +2,6 @@
 
 A node normally redirects such a client to the leader's address. That can't select one of the processes that share a
 port, because the kernel chooses the process for each connection.
-
-A *public log* is a replicated append-only log of records that clients use directly.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""One process of an endpoint: its session, and the back-off for reconnecting.
-
-An *endpoint* is the address of an app that runs handlers, and may resolve to several processes. A *session* is one long
-gRPC call to a process, and carries a *stream* for each running handler.
-"""
+"""One process of an endpoint: its session, and the back-off for reconnecting."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """One session with one endpoint process: a gRPC call that all partitions share, on the node's own event loop.
 
-An *endpoint* is an app that runs handlers. The session multiplexes a *stream* for each run of a handler (an *attempt*).
+The session multiplexes one stream for each attempt.
 """
 
 from __future__ import annotations

@@ -12,9 +12,6 @@ session is closed after a while.
                (resolved again periodically while the endpoint is in use)
 
 A process that the name no longer resolves to gets no new streams, but its running streams may finish.
-
-An *endpoint* is an app that runs handlers. A *session* is one long gRPC call to one of its processes, and carries a
-*stream* for each run of a handler (an *attempt*). *Workers* are app processes that dial the node instead.
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ Holdfast's own SDK receives HalfClose as a frame, because notifications follow i
 A request is resent on another connection only if it certainly was not processed: the server has said so, or nothing of
 it was written. Any other may have started steps, and only the invoker decides whether those run again.
 
-An *attempt* is one run of a handler, and the stream's *user*. A *native* endpoint is an app that uses Holdfast's SDK
-rather than one of Restate's. *Credit* is the number of bytes that flow control lets the endpoint send.
+The stream's *user* is an attempt. A *native* endpoint is an app that uses Holdfast's SDK rather than one of Restate's.
 """
 
 from __future__ import annotations

@@ -4,9 +4,7 @@ Calls are deduplicated by id. The id of a workflow run or of a call with an idem
 key, so a repeated call finds the first invocation and receives its result. An ingress that sends a call again after
 losing its leader also reuses the id.
 
-A *sink* is the address to which a result is delivered: a completion in the journal of the invocation that waits for it.
-The sink also names that invocation's *incarnation*, the log index of its creation or last checkpoint, so that a result
-never reaches a later use of the same id.
+A sink names the incarnation of the invocation that waits, so that a result never reaches a later use of the same id.
 """
 
 from __future__ import annotations

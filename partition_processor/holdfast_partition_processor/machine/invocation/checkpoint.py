@@ -8,9 +8,6 @@
 Its id, callers, object, state and stream remain. Calls that it did not await continue, but their results are dropped,
 because it is a new incarnation. Signals that the handler has not consumed are delivered again. With its journal empty,
 the invocation may continue on another deployment.
-
-An *incarnation* is one use of an invocation's id, identified by the log index at which it began. An *awakeable* is a
-future that a handler creates, and that another party completes by its id.
 """
 
 from __future__ import annotations

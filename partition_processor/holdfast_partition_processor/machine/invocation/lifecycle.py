@@ -3,9 +3,8 @@
 `model.invocation` has the diagram of the statuses. A ``changes`` argument holds further fields of the invocation's row,
 which are saved with the transition.
 
-An *attempt* is one run of the handler. An invocation's *flow* lists the concurrency and rate limits that apply to it;
-it needs a *permit* of each to run, and is LIMITED until it has them. It is INBOXED while another call holds its virtual
-object. A step is *detached* if it keeps running in the app after its attempt has lost the connection.
+An invocation needs a permit of each limit in its flow to run, and is LIMITED until it has them. It is INBOXED while
+another call holds its virtual object.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Signals: messages to an invocation, addressed by name or by index (1 cancels; awakeables start at 17).
 
-An *awakeable* is a future that a handler creates, and that another party completes by its id.
-
 An invocation that has not started receives its named signals when it starts, and a cancellation ends it immediately. It
 has no awakeables yet, so a signal by index must be meant for an earlier invocation with the same id, and is refused.
 """

@@ -4,8 +4,8 @@ Each such step has its own count, start time and due time in the invocation's ro
 exactly in a later attempt. The invocation's ``retry_count`` follows the step that has failed most often, rather than
 the sum: a hundred concurrent steps that each fail once must not use up the handler's attempts.
 
-An *attempt* is one run of the handler, and an *execution* one run of a step's function. Of the failures in
-``retry_count``, ``unreached`` never reached the app, and ``failed_in_steps`` fall under a step's own retry limits.
+Of the failures in ``retry_count``, ``unreached`` never reached the app, and ``failed_in_steps`` fall under a step's own
+retry limits.
 """
 
 from __future__ import annotations

@@ -8,9 +8,7 @@
 
 Frames are stored immediately. The row is written once, by `InvocationUpdate.save`, at the end of the command.
 
-An *attempt* is one run of the handler. A *permit* is the right to run under a concurrency or rate limit. Until
-``detached_until_ms``, steps may still run in the app without an attempt, so their permits stay held. Rows are addressed
-by table, group (the rows that are read together, or empty) and sub (the row's key among them).
+Until ``detached_until_ms``, steps may still run in the app without an attempt, so their permits stay held.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 A command is appended to the journal unmodified, and then carried out. If its result is known, it is completed
 immediately. The results of calls, sleeps and pending promises arrive later as notifications.
-
-A *sink* is the address to which a result is delivered: a completion in the journal of the invocation that waits for it.
-An *awakeable* is a future that a handler creates, and that another party completes by its id.
 """
 
 from __future__ import annotations

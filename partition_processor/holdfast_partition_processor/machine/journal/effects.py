@@ -1,8 +1,5 @@
 """Applies the frames that an attempt sent, and the failure of an attempt.
 
-An *attempt* is one run of a handler. An *incarnation* is one use of an invocation's id. A *speculative* attempt runs a
-call that is still queued for its virtual object. *Credit* is the number of bytes that the app may still send.
-
 Only the current attempt of the current incarnation counts. Late frames of an aborted attempt, or of an earlier leader's
 endpoint, carry another number than the row and are ignored.
 """

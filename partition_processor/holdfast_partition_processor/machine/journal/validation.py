@@ -8,9 +8,6 @@ state writes   exclusive handlers of virtual objects, and a workflow's run
 promises       all handlers of workflows
 the rest       every handler
 =============  ==================================================================
-
-An *awakeable* is a future that a handler creates, and that another party completes by its id. A *scope* is a namespace
-for keys, and a *limit key* selects a narrower limit within a scope.
 """
 
 from __future__ import annotations

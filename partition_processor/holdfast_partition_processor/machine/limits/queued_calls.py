@@ -1,7 +1,5 @@
 """Finds out whether a permit holder waits for a call that is itself queued under a limit.
 
-A *permit* is the right to run under a concurrency or rate limit. An *inbox* is the queue of a virtual object's calls.
-
 Such a holder may be the reason why the call can't start. The search follows the wait-for graph by messages, since the
 invocations may be in any partition::
 

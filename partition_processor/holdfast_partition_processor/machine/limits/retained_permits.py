@@ -1,6 +1,6 @@
 """Permits for threads that keep running after their step has timed out, or its invocation was cancelled or killed.
 
-A *permit* is the right to run under a concurrency or rate limit. ``flow.uses`` lists the limits of an invocation.
+``flow.uses`` lists the limits of an invocation.
 
 A thread can't be stopped, so it must still count. Before the step and its invocation release their permits, the thread
 gets a copy of each, even if that exceeds the limit. The leader watches the thread and proposes `ReleasePermits` when it

@@ -12,9 +12,6 @@ attempt requests them again.
 
 A step with a *weight* counts as that much against the limit's rate, and sends a StepSettlement before its permit is
 released. Without one, as after a crash, the weight stays counted.
-
-A *permit* is the right to run under a concurrency or rate limit. A *flow* holds limits (``uses``), a priority and a
-fairness key. A step is *detached* if it keeps running in the app after its attempt has lost the connection.
 """
 
 from __future__ import annotations

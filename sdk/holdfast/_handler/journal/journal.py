@@ -16,9 +16,6 @@ The caller must `load` all known entries before the handler starts, run the hand
 
 Each command carries the source line that issued it, to explain a later mismatch. This is an extra field of the same
 message (`IssuedAt` in protocol.proto), which other readers skip.
-
-An *attempt* is one run of a handler. A *notification* is either the result of a command, matched to it by a *completion
-id*, or a signal from outside. An *awakeable* is a future that outside code completes, with a numbered signal.
 """
 
 from __future__ import annotations

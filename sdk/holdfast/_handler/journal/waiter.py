@@ -1,8 +1,4 @@
-"""The interface through which the journal delivers notifications to futures and timers.
-
-A *notification* is a journal entry from the node: the result of a command, or a *signal*, which is a value sent to the
-running invocation.
-"""
+"""The interface through which the journal delivers notifications to futures and timers."""
 
 from __future__ import annotations
 

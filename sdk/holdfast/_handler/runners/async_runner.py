@@ -4,7 +4,7 @@ The handler's futures are asyncio futures that notifications complete. Their has
 because asyncio stores futures in sets, and a set's order must be the same on replay. They are not coroutines, because
 `asyncio.wait` rejects those; `InvocationLoop.create_task` accepts them anyway.
 
-A *notification* is a result or signal in the journal. They are delivered one at a time, in recorded order.
+Notifications are delivered one at a time, in recorded order.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited.
 
 A *runner* executes one handler function and feeds it *notifications*, the results and signals in its journal, one at a
-time. An `Awakeable` is a future that outside code completes by its id.
+time.
 """
 
 from __future__ import annotations

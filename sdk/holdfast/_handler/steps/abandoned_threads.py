@@ -3,8 +3,7 @@
 A node keeps their permits under cluster-wide limits until this process reports their end.
 
 A thread can't be stopped when its step times out or is cancelled, so it must still count against the step's concurrency
-limit; a *permit* is one place under that limit. A step is identified by its *completion id*, its number within the
-invocation.
+limit; a *permit* is one place under that limit.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The running steps of one attempt: starting or adopting them, proposing their results, and retrying them.
 
-An *attempt* is one run of a handler; an *execution* is one call of a step's function. To *propose* a result is to send
-it to the node, which records it under the step's *completion id* before the handler receives it. A *detached* step has
-outlived an earlier attempt in this process, and this attempt may *adopt* it instead of running it again.
+To *propose* a result is to send it to the node, which records it under the step's *completion id* before the handler
+receives it. A *detached* step has outlived an earlier attempt in this process, and this attempt may *adopt* it instead
+of running it again.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 A step that has ended is detached too, until its result is known to be recorded. Everything here runs on the process's
 event loop.
 
-An *attempt* is one run of a handler. To *adopt* a step is to use its result instead of running it again.
+To *adopt* a step is to use its result instead of running it again.
 """
 
 from __future__ import annotations

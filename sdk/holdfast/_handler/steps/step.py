@@ -8,8 +8,7 @@
 
 A step skips the phases that it does not need, and can become CANCELLED in each. `TRANSITIONS` has all the edges.
 
-An *execution* is one pass from QUEUED to FINISHED, which a retry repeats. A step's *completion id* is the number under
-which the journal records its result.
+An *execution* is one pass from QUEUED to FINISHED, which a retry repeats.
 """
 
 from __future__ import annotations

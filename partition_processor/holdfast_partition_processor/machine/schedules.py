@@ -26,6 +26,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
 from holdfast_partition_processor.model.ids import invocation_id_of
+from holdfast_partition_processor.model.release import DUE_TIMES_FORMAT, SCHEDULE_TIMES_FORMAT
 from holdfast_partition_processor.model.schedule import (
     DUE,
     LATE_MS,
@@ -111,7 +112,7 @@ def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> Non
         done_ms=max(row.done_ms, command.done_ms), next_ms=command.next_ms, call=command.call or row.call,
         gap=command.gap or row.gap, problem=command.problem,
     )  # fmt: skip
-    if context.format < 3:
+    if context.format < DUE_TIMES_FORMAT:
         for due_ms in command.due:
             row = _handle_due_time(context, row, due_ms, command.queued)
     else:
@@ -134,7 +135,7 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
     if row.started == before.started and row.waiting == before.waiting:
         context.reply(command.request, Outcome.CONFLICT, encode_invocation_id(row.running_id))
         return
-    if context.format >= 3:
+    if context.format >= SCHEDULE_TIMES_FORMAT:
         if command.due:
             row = replace(row, backlog_last_ms=command.due[-1], skipped_at_ms=0, missed_at_ms=0)
         elif row.started > before.started:
@@ -234,7 +235,9 @@ def _skip(context: ApplyContext, row: Schedule, count: int = 1) -> Schedule:
     """Return the row with ``count`` more skipped runs."""
     if not count:
         return row
-    return replace(row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= 3 else 0)
+    return replace(
+        row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= SCHEDULE_TIMES_FORMAT else 0
+    )
 
 
 def _handle_due_time(
@@ -288,7 +291,7 @@ def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
     changes: dict[str, Any] = {"started": row.started + 1, "last_due_ms": due_ms, "last_id": invocation_id}
     if spec.overlap is not c.Overlap.PARALLEL:
         changes |= {"running": number, "running_id": invocation_id}
-        if context.format >= 3:
+        if context.format >= SCHEDULE_TIMES_FORMAT:
             changes["running_since_ms"] = context.now_ms
     return replace(row, **changes)
 

@@ -82,6 +82,27 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
 
+LARGE_READS_FORMAT = 2
+"""From this format on, the journal entries that hold large values of state are recorded."""
+UNREACHED_APP_FORMAT = 3
+"""From this format on, an invocation whose attempts never reached the app counts as not started, and may expire."""
+EXPIRY_FAILURE_FORMAT = 3
+"""From this format on, an invocation that expires fails with `lifecycle.EXPIRED`."""
+RESUMED_RETRIES_FORMAT = 3
+"""From this format on, resuming an invocation after a failure counts toward rates."""
+RETAINED_PERMITS_FORMAT = 3
+"""From this format on, permits stay held while an abandoned thread may still run."""
+STEP_QUEUEING_FORMAT = 3
+"""From this format on, a step queues with its invocation's priority, even if its handler was admitted unchecked."""
+EDITED_EXPIRY_FORMAT = 3
+"""From this format on, a value of state that an operator sets keeps the old value's expiry."""
+SCHEDULED_WORKFLOWS_FORMAT = 3
+"""From this format on, a schedule recognises its own earlier run of a workflow."""
+DUE_TIMES_FORMAT = 3
+"""From this format on, the due times of one `ScheduleFired` are handled together."""
+SCHEDULE_TIMES_FORMAT = 3
+"""From this format on, a schedule records when it skipped, when its run began, and where its backlog ends."""
+
 AUDIT_SHARES_FORMAT = 4
 """From this format on, each caller has its own limit of audit records, and deleting records is recorded."""
 ERASURE_FORMAT = 4

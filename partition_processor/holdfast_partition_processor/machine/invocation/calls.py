@@ -31,7 +31,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import RESET_FORMAT
+from holdfast_partition_processor.model.release import RESET_FORMAT, SCHEDULED_WORKFLOWS_FORMAT
 from holdfast_partition_processor.model.schedule import RUN_ENDED
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 from holdfast_proto.namespaces import local_name
@@ -90,7 +90,7 @@ def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.I
     """Handle a call whose id stays in use."""
     if not retention.is_workflow(update.row):
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
-    elif command.by is c.InvokedBy.SCHEDULE and context.format >= 3:
+    elif command.by is c.InvokedBy.SCHEDULE and context.format >= SCHEDULED_WORKFLOWS_FORMAT:
         _repeat_scheduled_workflow(context, update, command)
     else:
         _refuse_second_run(context, command)

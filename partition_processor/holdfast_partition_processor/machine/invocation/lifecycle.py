@@ -57,7 +57,13 @@ from holdfast_partition_processor.model.event import Origin
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, RESET_FORMAT, STABLE_REFERENCES_FORMAT
+from holdfast_partition_processor.model.release import (
+    NAMESPACES_FORMAT,
+    RESET_FORMAT,
+    RESUMED_RETRIES_FORMAT,
+    STABLE_REFERENCES_FORMAT,
+    UNREACHED_APP_FORMAT,
+)
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
@@ -209,7 +215,7 @@ def start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: An
 
 def _is_resumed_retry(context: ApplyContext, row: Invocation) -> bool:
     """Return whether a resumed invocation retries a failure, in which case the attempt counts toward rates."""
-    return context.format >= 3 and row.has_failed_since_progress
+    return context.format >= RESUMED_RETRIES_FORMAT and row.has_failed_since_progress
 
 
 def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bool, **changes: Any) -> None:
@@ -349,7 +355,7 @@ def back_off(
     steps keep their permits if the next attempt is due before their app cancels them.
     """
     due_ms = t.clamp_time(retry_at_ms)
-    if not reached and update.row.may_expire and context.format >= 3:
+    if not reached and update.row.may_expire and context.format >= UNREACHED_APP_FORMAT:
         context.set_timer(_expiry_ms(update.row), _expiry_timer(update.row))
     failed: dict[str, Any] = {
         "last_failure": last,

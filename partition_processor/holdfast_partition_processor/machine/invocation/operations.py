@@ -23,6 +23,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.release import UNREACHED_APP_FORMAT
 from holdfast_proto.workers import NEWER_FIELD
 
 
@@ -141,7 +142,7 @@ def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) ->
         case Status.PAUSED | Status.BACKING_OFF | Status.SUSPENDED:
             update.deployment = deployment or update.deployment
             update.record(context, Status.INVOKED)
-            if context.format >= 3 and not update.row.has_reached_app:
+            if context.format >= UNREACHED_APP_FORMAT and not update.row.has_reached_app:
                 # It has used up no attempts, and its counts are needed to show that it may still expire.
                 lifecycle.retry_now(context, update)
             else:

@@ -13,6 +13,7 @@ from holdfast_partition_processor.machine.objects import promises, state_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import EXPIRY_FAILURE_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.framing import MessageType
 
@@ -102,7 +103,7 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         case TimerKind.RETRY, Status.BACKING_OFF if update.row.attempt == extra:
             lifecycle.start_attempt(context, update)
         case TimerKind.EXPIRY, _ if _expires_now(update.row, extra):
-            failure = lifecycle.EXPIRED if context.format >= 3 else _EXPIRED_BEFORE_FORMAT_3
+            failure = lifecycle.EXPIRED if context.format >= EXPIRY_FAILURE_FORMAT else _EXPIRED_BEFORE_FORMAT_3
             if not members.withdraw(context, update.row, failure):
                 lifecycle.finish(context, update, None, failure)
         case TimerKind.DEADLINE, status if status is not _COMPLETED and update.row.deadline_at_ms:

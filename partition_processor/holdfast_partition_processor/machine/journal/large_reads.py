@@ -10,6 +10,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import LARGE_READS_FORMAT
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
@@ -20,7 +21,7 @@ RETAINED_VALUE_BYTES_MAX = 16 * 1024
 
 def record(context: ApplyContext, update: InvocationUpdate, value: bytes, command: int) -> None:
     """If ``value`` is large, record that the last journal entry holds it, read by the command at index ``command``."""
-    if len(value) > RETAINED_VALUE_BYTES_MAX and context.format > 1:
+    if len(value) > RETAINED_VALUE_BYTES_MAX and context.format >= LARGE_READS_FORMAT:
         context.storage.put(t.LARGE_READS, update.sub, command.to_bytes(4, "big"), update.length - 1)
 
 

@@ -49,6 +49,7 @@ from holdfast_partition_processor.model.flow import (
 from holdfast_partition_processor.model.hold import Holder, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.release import UNREACHED_APP_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -68,7 +69,7 @@ def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bo
     flow = row.flow
     assert flow is not None
     # Attempts that found the app down don't count, or an outage would put a whole backlog ahead of all priorities.
-    has_started = row.has_reached_app if context.format >= 3 else row.has_started
+    has_started = row.has_reached_app if context.format >= UNREACHED_APP_FORMAT else row.has_started
     priority = PRIORITY_RESUMED if has_started else flow.priority
     for use in flow.uses[held:]:
         if not acquire(context, c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)):

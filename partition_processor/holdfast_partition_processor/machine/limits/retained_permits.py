@@ -21,6 +21,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import PermitsRetained
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.release import RETAINED_PERMITS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
@@ -46,7 +47,7 @@ def retain_for_kill(context: ApplyContext, update: InvocationUpdate) -> None:
     """Retain the permits of an invocation that is killed. A kill does not wait for the app, which may still be running
     a thread, even for a step whose command is not stored.
     """
-    if context.format >= 3 and (_permits(update, ALL_STEPS) or update.row.excludes_others):
+    if context.format >= RETAINED_PERMITS_FORMAT and (_permits(update, ALL_STEPS) or update.row.excludes_others):
         retain(context, update, ALL_STEPS)
         context.actions.append(PermitsRetained(update.id))
 

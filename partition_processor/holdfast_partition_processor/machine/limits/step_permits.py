@@ -34,6 +34,7 @@ from holdfast_partition_processor.model.flow import (
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.release import RETAINED_PERMITS_FORMAT, STEP_QUEUEING_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.namespaces import qualify
 
@@ -49,7 +50,7 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     ``flow`` holds the step's one limit with its current numbers, or is None if the step is unlimited.
     """
     number = message.step
-    if message.thread_runs and context.format >= 3:
+    if message.thread_runs and context.format >= RETAINED_PERMITS_FORMAT:
         retained_permits.retain(context, update, number)
     if not message.limit:
         release(context, update, number)
@@ -62,7 +63,7 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     if existing is not None and (use is None or existing.name != use.name or is_spent):
         release(context, update, number)
         existing = None
-    if use is not None and context.format >= 3:
+    if use is not None and context.format >= STEP_QUEUEING_FORMAT:
         _give_up_permit_without_numbers(context, update, use)
     own = update.row.flow
     if (
@@ -100,7 +101,7 @@ def _give_up_permit_without_numbers(context: ApplyContext, update: InvocationUpd
 
 def queue_position(context: ApplyContext, flow: Flow) -> tuple[int, str]:
     """Return the priority and the fairness key with which a step of this invocation queues."""
-    if context.format < 3:
+    if context.format < STEP_QUEUEING_FORMAT:
         return PRIORITY_RESUMED, flow.key
     return flow.priority, _STEPS + flow.key
 

@@ -10,6 +10,7 @@ import hashlib
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.release import EDITED_EXPIRY_FORMAT
 from holdfast_partition_processor.model.tables import Expiring, StateKey, TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -29,7 +30,11 @@ def store_with_ttl(context: ApplyContext, group: bytes, name: bytes, value: byte
 def edited_row(context: ApplyContext, group: bytes, name: bytes, value: bytes) -> bytes | Expiring:
     """Return the row for a value that an operator sets. From format 3 on it has the old value's expiry and timer."""
     before = context.storage.get(t.STATE, group, name)
-    return Expiring(value, before.until_ms) if isinstance(before, Expiring) and context.format >= 3 else value
+    return (
+        Expiring(value, before.until_ms)
+        if isinstance(before, Expiring) and context.format >= EDITED_EXPIRY_FORMAT
+        else value
+    )
 
 
 def remove_expired(context: ApplyContext, due_ms: int, timer: bytes) -> None:

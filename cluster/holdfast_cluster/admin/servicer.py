@@ -101,6 +101,7 @@ from holdfast_cluster.security.caller import ANYONE, Caller
 from holdfast_cluster.security.denials import Denial
 from holdfast_cluster.security.guards import grpc_caller
 from holdfast_cluster.security.permissions import Permission
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import LogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -185,13 +186,13 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
         node.router.administration = self.administration
         node.router.lost_majority = self.cluster.lost_majority
-        self._new_id = IdGenerator(_now_ms)
-        self.audit_table = AuditTable(node, _now_ms, config.audit.retention_ms, config.audit.records_max)
+        self._new_id = IdGenerator(wall_clock_ms)
+        self.audit_table = AuditTable(node, wall_clock_ms, config.audit.retention_ms, config.audit.records_max)
         services = ServiceFinder(node)
         self.audit = AuditLog(self.audit_table, services)
         self.erasures = ErasureTracker(node, config, self.audit)
         job_parts = JobParts(node, self._new_id)
-        super().__init__(node, job_parts, self._query_as, _now_ms, config.jobs.retention_ms)
+        super().__init__(node, job_parts, self._query_as, wall_clock_ms, config.jobs.retention_ms)
         self.internal_methods: Handlers = {
             **COUNT_INVOCATIONS.served_by(partial(answer_count, node)),
             **ASK_ABOUT_WAITS.served_by(partial(serve_question, node)),
@@ -724,10 +725,6 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
 
 OPERATIONS = operations_of(AdminServicer)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None) -> None:

@@ -10,7 +10,6 @@ and Kafka clusters.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Mapping
 from typing import Annotated, Any, TypedDict
 
@@ -21,6 +20,7 @@ from holdfast_cluster.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.sources.kafka.subscription import properties_of
 from holdfast_cluster.sql.scan.values import time_text
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import new_subscription_id
 from holdfast_proto.text import Unreadable
@@ -92,7 +92,7 @@ async def create_subscription(request: RestRequest, body: NewSubscription) -> Re
         source=body.source,
         sink=body.sink,
         options=_properties(body.options or {}),
-        created_at_ms=_now_ms(),
+        created_at_ms=wall_clock_ms(),
     )
     await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(put_subscription=subscription, create=True))
     return Reply(_subscription(subscription), 201, {"location": f"/subscriptions/{subscription.id}"})
@@ -124,7 +124,7 @@ async def list_kafka_clusters(request: RestRequest) -> Reply[KafkaClusterList]:
 @ROUTES.add("POST", "/kafka-clusters", Admin.GetKafkaPlan, Admin.ChangeKafkaPlan, statuses=(201,))
 async def create_kafka_cluster(request: RestRequest, body: NewKafkaCluster) -> Reply[KafkaCluster]:
     """Add a Kafka cluster."""
-    cluster = pb.KafkaCluster(name=body.name, properties=_properties(body.properties), created_at_ms=_now_ms())
+    cluster = pb.KafkaCluster(name=body.name, properties=_properties(body.properties), created_at_ms=wall_clock_ms())
     return Reply(await _put(request, cluster, create=True), 201)
 
 
@@ -167,10 +167,6 @@ def _find_cluster(plan: pb.KafkaPlan, name: str) -> pb.KafkaCluster:
 async def _put(request: RestRequest, cluster: pb.KafkaCluster, *, create: bool) -> KafkaCluster:
     stored = await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(put_cluster=cluster, create=create))
     return _cluster(stored.clusters[0], await _plan(request))
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _properties(given: Mapping[str, Any]) -> dict[str, str]:

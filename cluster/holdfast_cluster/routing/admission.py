@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -140,7 +141,7 @@ class Admission:
 
     def overloaded(self) -> Iterator[tuple[str, Refusals]]:
         """Yield the services whose new invocations were refused recently."""
-        now_ms = _now_ms()
+        now_ms = wall_clock_ms()
         return ((service, each) for service, each in self.refusals.items() if each.is_recent(now_ms))
 
     def check_backlog(self, processor: PartitionProcessor, command: Invoke) -> None:
@@ -181,7 +182,7 @@ class Admission:
         """Raise Overloaded, unless the command is delayed, or repeats an invocation that exists."""
         if command.execute_at_ms or processor.invocation(command.id) is not None:
             return
-        service, now_ms = command.target.service, _now_ms()
+        service, now_ms = command.target.service, wall_clock_ms()
         refusals = self.refusals.get(service) or self.refusals.setdefault(service, Refusals())
         if not refusals.is_recent(now_ms):
             refusals.since_ms = now_ms
@@ -233,7 +234,3 @@ class Admission:
             except Exception as error:  # noqa: BLE001 - reported; the other requests must not be lost with this one
                 context = {"message": "admitting a request failed", "exception": error}
                 asyncio.get_running_loop().call_exception_handler(context)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 
 
 class EndpointHealth:
@@ -18,18 +18,14 @@ class EndpointHealth:
 
     def reached(self) -> None:
         if self.up is not True:
-            self.up, self.since_ms, self.failure = True, _now_ms(), ""
+            self.up, self.since_ms, self.failure = True, wall_clock_ms(), ""
 
     def lost(self) -> None:
         """Record that the last session broke. The endpoint may be down, or may only have restarted."""
-        self.up, self.since_ms = None, _now_ms()
+        self.up, self.since_ms = None, wall_clock_ms()
 
     def unreachable(self, why: str) -> None:
         if self.up is not False:
             # If a session was lost just before, the outage dates from that loss.
-            self.up, self.since_ms = False, self.since_ms if self.up is None and self.since_ms else _now_ms()
+            self.up, self.since_ms = False, self.since_ms if self.up is None and self.since_ms else wall_clock_ms()
         self.failure = why
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -36,6 +36,7 @@ from holdfast_cluster.routing.admin_error import (
     Refused,
     Unavailable,
 )
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import NotLeader, server_of
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -98,7 +99,11 @@ class ClusterAdmin:
         seen_by = {row.name: row.seen_by for row in view.nodes.values() if row.seen_by}
         status.findings.extend(
             findings(
-                status, now_ms=_now_ms(), replace_after_ms=replace_after_ms, seen_by=seen_by, joining=metadata.joining
+                status,
+                now_ms=wall_clock_ms(),
+                replace_after_ms=replace_after_ms,
+                seen_by=seen_by,
+                joining=metadata.joining,
             )
         )
         return status
@@ -326,10 +331,6 @@ def _node_message(
         leads=leads,
         keeps=keeps,
     )
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", NOTHING, as_protobuf(pb.ListTroublesResponse))

@@ -10,8 +10,6 @@ A scope is a namespace for keys and limits, and a limit key names a limit within
 
 from __future__ import annotations
 
-import time
-
 from holdfast_cluster.sql.columns import OWNER
 from holdfast_cluster.sql.enumerations import STORED_STATUS
 from holdfast_cluster.sql.scan.admin_columns import AUDIT_COLUMNS, JOB_COLUMNS
@@ -43,6 +41,7 @@ from holdfast_cluster.sql.scan.invocation_columns import (
 from holdfast_cluster.sql.scan.journal_columns import EVENT_COLUMNS, JOURNAL_COLUMNS
 from holdfast_cluster.sql.scan.table import PartitionView, Read, SqlTable
 from holdfast_cluster.sql.scan.values import signed, signed_key_of, time_text, utf8_text
+from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.objects import lists
@@ -51,10 +50,6 @@ from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import local_name
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _next_since(part: PartitionView, row: tuple[bytes, LimitState]) -> str | None:
@@ -200,8 +195,10 @@ ROWS: dict[str, SqlTable] = {
             "waiting": lambda _, row: row[1].waiting,
             "next_since": _next_since,
             "rule": lambda _, row: row[1].rule is not None,
-            "rate_used": lambda _, row: rate.used(row[1], _now_ms()) if row[1].limit.has_rate else None,
-            "paused_until": lambda _, row: time_text(until) if (until := row[1].paused_until_ms) > _now_ms() else None,
+            "rate_used": lambda _, row: rate.used(row[1], wall_clock_ms()) if row[1].limit.has_rate else None,
+            "paused_until": lambda _, row: (
+                time_text(until) if (until := row[1].paused_until_ms) > wall_clock_ms() else None
+            ),
         },
     ),
     "sys_user_limits": SqlTable(

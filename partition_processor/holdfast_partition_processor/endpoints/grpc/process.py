@@ -8,6 +8,7 @@ import random
 from typing import Protocol
 
 from holdfast_partition_processor.endpoints.address import SLOW_KEEPALIVE_MS, ProcessAddress
+from holdfast_partition_processor.endpoints.back_off import reconnect_pause_s
 from holdfast_partition_processor.endpoints.grpc.session import EndpointSession, SessionFailed, SessionOptions
 
 logger = logging.getLogger(__name__)
@@ -112,9 +113,11 @@ class EndpointProcess:
 
     def _count_failure(self) -> None:
         options = self._options
-        pause = min(options.back_off_initial_s * 2 ** min(self._failures, 16), options.back_off_max_s)
+        pause = reconnect_pause_s(
+            self._failures, self._rng, initial_s=options.back_off_initial_s, max_s=options.back_off_max_s
+        )
         self._failures += 1
-        self._not_before = self._loop.time() + pause * (0.5 + self._rng.random())
+        self._not_before = self._loop.time() + pause
 
     def _on_session_end(self, session: EndpointSession, message: str) -> None:
         if session.proxy_suspected and self._loop.time() >= self._warn_not_before:

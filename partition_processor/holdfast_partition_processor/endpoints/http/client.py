@@ -21,6 +21,7 @@ from typing import Protocol, cast
 
 import msgspec
 
+from holdfast_partition_processor.endpoints.back_off import reconnect_pause_s
 from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.endpoints.http.uri import Uri
@@ -256,9 +257,14 @@ class Origin:
                 link = await self._dial()
         except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
             reason = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
-            pause = min(self._options.back_off_initial_s * 2 ** min(self._failures, 16), self._options.back_off_max_s)
+            pause = reconnect_pause_s(
+                self._failures,
+                self._rng,
+                initial_s=self._options.back_off_initial_s,
+                max_s=self._options.back_off_max_s,
+            )
             self._failures += 1
-            self._not_before = self._loop.time() + pause * (0.5 + self._rng.random())
+            self._not_before = self._loop.time() + pause
             self._fail_waiters(f"{self._uri} can't be reached: {reason}")
             return
         except Exception:  # Even after a bug of ours, queued requests must not wait forever.

@@ -139,7 +139,8 @@ class BlockingCall:
         seconds = POLL_SECONDS_MAX if self._offset == 0 else POLL_SECONDS_MIN
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._question_announced.wait(), seconds)
+                async with asyncio.timeout(seconds):
+                    await self._question_announced.wait()
             seconds = POLL_SECONDS_MIN if self._question_announced.is_set() else min(2 * seconds, POLL_SECONDS_MAX)
             self._question_announced.clear()
             status, questions = await self._state()
@@ -161,7 +162,8 @@ class BlockingCall:
         while not stopping.is_set():
             silence_ends = self._reported_at + HEARTBEAT_SECONDS
             with suppress(TimeoutError):
-                await asyncio.wait_for(stopping.wait(), silence_ends - time.monotonic())
+                async with asyncio.timeout(silence_ends - time.monotonic()):
+                    await stopping.wait()
             if time.monotonic() >= self._reported_at + HEARTBEAT_SECONDS:
                 await self._report(self._status)
         return Unfinished(self._status, [])

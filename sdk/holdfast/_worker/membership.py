@@ -113,7 +113,8 @@ class Membership:
             self.on_nodes()
             await asyncio.sleep(POLL_SECONDS_MIN)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._poll_now.wait(), POLL_SECONDS)
+                async with asyncio.timeout(POLL_SECONDS):  # In Python 3.11, `wait_for` can lose a cancellation.
+                    await self._poll_now.wait()
 
     async def _register(self, connection: Http2Protocol, target: str) -> None:
         version, source, ramp, types, stores = self._release

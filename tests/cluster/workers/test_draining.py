@@ -10,7 +10,7 @@ from examples.demo.processes import PORTS_PER_NODE, free_ports, register
 from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import soon, worker
-from tests.waiting import until
+from tests.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.slow
 
@@ -174,3 +174,14 @@ async def test_status_says_when_all_workers_are_shutting_down(site):
             site.release.set()
             await stopping
     assert ("shutting down" in shown, "start a worker" in shown, "--force" in shown) == (True, True, False), shown
+
+
+async def test_a_worker_stops_although_it_loses_a_session_at_that_moment(site):
+    """The loss ends the wait for the next poll, and that must not swallow the cancellation of the polling."""
+    async with worker(site.node, "together", site.service("together", "only")) as endpoint:
+        connector = endpoint._servicer
+        await until(lambda: connector._membership._poll_now._waiters)
+        connector._membership.poll_soon()
+        async with asyncio.timeout(SECONDS_MAX):
+            await endpoint.stop()
+        assert connector.following.cancelled()

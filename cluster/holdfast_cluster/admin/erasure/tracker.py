@@ -202,7 +202,8 @@ class ErasureTracker:
                     self._waits_in_backup = _described(error)
             seconds = min(2 * seconds, POLL_SECONDS_MAX) if self._waits_on_nodes == before else POLL_SECONDS_MIN
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._woken.wait(), seconds)
+                async with asyncio.timeout(seconds):
+                    await self._woken.wait()
 
     async def _scrub_nodes(self) -> list[str]:
         """Advance all nodes, since one that hosts no replica any more may still have its log. Return what is left."""

@@ -1585,6 +1585,8 @@ class InvocationDetail(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INVOCATION_FIELD_NUMBER: _builtins.int
+    CALLING_SERVICE_FIELD_NUMBER: _builtins.int
+    CALLING_TOKEN_FIELD_NUMBER: _builtins.int
     JOURNAL_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     NEXT_JOURNAL_FROM_FIELD_NUMBER: _builtins.int
@@ -1594,6 +1596,10 @@ class InvocationDetail(_message.Message):
     LOGS_FIELD_NUMBER: _builtins.int
     LOGS_CUT_FIELD_NUMBER: _builtins.int
     OMITTED_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
+    calling_service: _builtins.str
+    """Of the handler that started it, if known; "(hidden)" if the token does not cover it."""
+    calling_token: _builtins.str
+    """The name of the token that started it. A token for some services sees only its own."""
     output: _builtins.bytes
     """The result of a completed invocation. Empty if it is too large to be shown."""
     next_journal_from: _builtins.int
@@ -1624,6 +1630,8 @@ class InvocationDetail(_message.Message):
         self,
         *,
         invocation: Global___Invocation | None = ...,
+        calling_service: _builtins.str = ...,
+        calling_token: _builtins.str = ...,
         journal: _abc.Iterable[Global___JournalEntry] | None = ...,
         output: _builtins.bytes = ...,
         next_journal_from: _builtins.int = ...,
@@ -1636,7 +1644,7 @@ class InvocationDetail(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["invocation", b"invocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting", b"awaiting", "events", b"events", "invocation", b"invocation", "journal", b"journal", "logs", b"logs", "logs_cut", b"logs_cut", "next_journal_from", b"next_journal_from", "omitted_output_bytes", b"omitted_output_bytes", "output", b"output", "stacktrace", b"stacktrace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting", b"awaiting", "calling_service", b"calling_service", "calling_token", b"calling_token", "events", b"events", "invocation", b"invocation", "journal", b"journal", "logs", b"logs", "logs_cut", b"logs_cut", "next_journal_from", b"next_journal_from", "omitted_output_bytes", b"omitted_output_bytes", "output", b"output", "stacktrace", b"stacktrace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -103,6 +103,14 @@ def test_a_column_header_sorts_the_list(shop: RealNode, page: Any) -> None:
     eventually(lambda: max(tries()[1:]) > 1 and tries() == sorted(tries(), reverse=True), "those with most tries first")
 
 
+def test_the_invocation_page_names_the_calling_service(shop: RealNode, page: Any) -> None:
+    order = send(shop, "checkout/place", {"customer": "Ida", "city": "Oslo", "items": []})
+    statement = f"SELECT id FROM sys_invocation WHERE invoked_by_id = '{order}'"
+    callee = eventually(lambda: re.search(r"inv_\w+", shop.done("sql", statement)), "it has made a call")
+    open_page(page, shop, f"invocations/{callee[0]}")
+    page.locator("dt:text-is('Caller') + dd", has_text="checkout").wait_for()
+
+
 def test_a_paused_invocation_shows_its_cause_and_can_be_resumed_killed_and_purged(shop: RealNode, page: Any) -> None:
     bill = send(shop, "invoices/bill", {"name": HOSTILE})
     open_page(page, shop, f"invocations/{bill}")

@@ -62,6 +62,9 @@ class AdminNode(Protocol):
     def catalog(self) -> Catalog: ...
     @property
     def may_have_namespaces(self) -> bool: ...
+    async def confirm_catalog(self) -> bool:
+        """Wait briefly until the catalog holds all that was registered before this call. Return whether it does."""
+
     async def spread_catalog(self) -> None:
         """Wait until each other node has the same catalog or is found to be unreachable."""
 

@@ -24,7 +24,7 @@ from typing import Any, Concatenate, Generic, Protocol, TypeVar
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from holdfast_cluster.admin.access.restrictions import Restriction
+from holdfast_cluster.admin.access.restrictions import Restriction, in_implementation
 from holdfast_cluster.security.permissions import Permission, check_complete
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_proto import admin_pb2 as pb
@@ -70,6 +70,11 @@ class Operation(Generic[RequestT, ResponseT]):
     @property
     def is_cluster_wide(self) -> bool:
         return self.restriction is None and self.namespace_rule is None
+
+    @property
+    def is_cheaper_without_namespaces(self) -> bool:
+        """Whether it has a restriction that most callers need only in a cluster with several namespaces."""
+        return self.namespace_rule is None and self.restriction not in (None, in_implementation)
 
 
 class _Decorator(Protocol):

@@ -19,6 +19,7 @@ import grpc.aio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
+from holdfast_cluster.admin import sole_namespace
 from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.access.enforcement import run_restricted
 from holdfast_cluster.admin.access.redaction import redact
@@ -245,7 +246,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         partitions = await self._confirmed_partitions()
         return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
 
-    @operation(READ, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    @operation(READ, restriction=restrictions.get_invocation, leader_of=_partition_of_invocation)
     async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
@@ -611,14 +612,21 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         if caller.namespace and not operation.is_cluster_wide:
             await namespace_rules.check_upgraded(self._node)
-        call = restrictions.RestrictedCall(
-            caller,
-            self._node.catalog,
-            run=lambda message: self._run(operation, message, caller),
-            look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
-            among_namespaces=bool(caller.namespace) or self._node.may_have_namespaces,
-        )
-        return await run_restricted(operation, request, call)
+
+        async def run(among_namespaces: bool) -> ResponseT:
+            call = restrictions.RestrictedCall(
+                caller,
+                self._node.catalog,
+                run=lambda message: self._run(operation, message, caller),
+                look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
+                among_namespaces=among_namespaces,
+            )
+            return await run_restricted(operation, request, call)
+
+        if caller.namespace or caller.is_tenant or not operation.is_cheaper_without_namespaces:
+            return await run(True)
+        confirmed = sole_namespace.read if operation.permission is READ else sole_namespace.change
+        return await confirmed(self._node, run)
 
     async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation on this node, or on the leader of the partition that it concerns."""

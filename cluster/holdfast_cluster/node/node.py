@@ -335,8 +335,12 @@ class Node:
 
     @property
     def may_have_namespaces(self) -> bool:
-        """Whether there may be more than the default namespace. After a start, the catalog can't rule that out."""
-        return bool(self.catalog.namespace_names) or not self.deployments.is_loaded
+        """Whether there may be more than the default namespace. False counts only with `confirm_catalog`."""
+        can_confirm = self.deployments.is_loaded and self.router.is_led(CATALOG_PARTITION)
+        return bool(self.catalog.namespace_names) or not can_confirm
+
+    async def confirm_catalog(self) -> bool:
+        return await self.deployments.confirm()
 
     def readiness(self) -> tuple[bool, dict[str, str]]:
         """Return whether the node is ready, and its role in each partition.

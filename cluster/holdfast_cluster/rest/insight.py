@@ -81,6 +81,8 @@ class JournalPage(TypedDict):
     stacktrace: str | None
     output: str | None
     omitted_output_bytes: int
+    calling_service: str | None
+    calling_token: str | None
 
 
 class HistoryPoint(TypedDict):
@@ -147,6 +149,8 @@ async def get_journal(
         stacktrace=detail.stacktrace or None,
         output=detail.output.decode("utf-8", "replace") if detail.output else None,
         omitted_output_bytes=detail.omitted_output_bytes,
+        calling_service=detail.calling_service or None,
+        calling_token=detail.calling_token or None,
     )
     return Reply(page)
 

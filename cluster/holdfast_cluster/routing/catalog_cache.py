@@ -21,6 +21,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
 
 POLL_SECONDS = 1.0
+CONFIRM_SECONDS_MAX = 1.0
 UNCONFIRMED_POLLS_MAX = 10
 """A node with a replica of partition 0 relies on it after this many intervals without a leader, so that the loss of
 that partition does not stop the others."""
@@ -94,6 +95,20 @@ class CatalogCache:
         if self._pending is None:
             self._ask()
 
+    async def confirm(self) -> bool:
+        """Like `catch_up`, but return False if the leader of partition 0 does not send its catalog soon."""
+        if not self._router.is_led(CATALOG_PARTITION):
+            return False
+        answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        request = _CatalogRequest(self._router, answered.set_result)
+        request.question = Deployments(self.index)
+        try:
+            self._router.ask(request)
+            await asyncio.wait((answered,), timeout=CONFIRM_SECONDS_MAX)
+        finally:
+            request.withdraw()
+        return answered.done() and self._accept(answered.result())
+
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -107,12 +122,18 @@ class CatalogCache:
         self._pending.question = Deployments(self.index)
         self._router.ask(self._pending)
 
+    def _accept(self, answer: Answer | None) -> bool:
+        """Adopt the leader's catalog. Return False if the answer is a refusal."""
+        if not isinstance(answer, Deployed):
+            return False
+        if answer.rows is not None:
+            self.update(answer.index, answer.registered())
+        self._set_loaded()
+        return True
+
     def _answered(self, answer: Answer | None, waiting: list[CaughtUp]) -> None:
         self._pending = None
-        if isinstance(answer, Deployed):
-            if answer.rows is not None:
-                self.update(answer.index, answer.registered())
-            self._set_loaded()
+        self._accept(answer)
         for done in waiting:
             done()
         if self._waiting and self._pending is None:

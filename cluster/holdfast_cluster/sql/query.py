@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from holdfast_cluster.admin import sole_namespace
 from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.routing.admin_error import (
@@ -79,6 +80,8 @@ NEWEST_INVOCATIONS = NodeMethod(
     "NewestInvocations", as_msgpack(tuple[int, int]), as_msgpack(tuple[int, list[Creation]])
 )
 OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
+UNKNOWN_COLUMNS = "this release does not know all columns"
+"""The prefix of the error with which nodes of all releases refuse such a scan. Nodes match it, so it is fixed."""
 SECONDS_MAX = 15.0
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
@@ -139,13 +142,19 @@ class Queries:
         """Run a statement over what ``caller`` may see, and call ``encode`` on its result in the query's thread.
 
         Raises InvalidRequest, Forbidden or ResourceExhausted."""
+        run = partial(self._run, statement, encode, caller, seconds_max)
+        return await (run(True) if caller.namespace or caller.is_tenant else sole_namespace.read(self._node, run))
+
+    async def _run(
+        self, statement: str, encode: Callable[[Answer], T], caller: Caller, seconds_max: float, among_namespaces: bool
+    ) -> T:
         if self._running >= QUERIES_MAX + WAITING_MAX:
             raise ResourceExhausted(f"{self._running} queries are already in progress; try again later")
         query = _Query(self, asyncio.get_running_loop())
         self._running += 1
         try:
             await query.open_in_advance(statement)
-            work = partial(query.run, statement, encode, caller, seconds_max)
+            work = partial(query.run, statement, encode, caller, seconds_max, among_namespaces)
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except QueryError as error:
             raise InvalidRequest(str(error)) from None
@@ -183,7 +192,7 @@ class Queries:
                 f"cannot decode the scan request, which may be from another release: {error}"
             ) from None
         if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
-            raise InvalidRequest(f"this release does not know all columns of {scan.table[:80]}")
+            raise InvalidRequest(f"{UNKNOWN_COLUMNS} of {scan.table[:80]}")
         part = await self.open(number, scan)
         return await read_in_thread(
             part.view, lambda: READ_ROWS.response.encode(read_page(part, scan)), self._peer_threads
@@ -260,6 +269,17 @@ class Queries:
 
     async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
         """Fetch a page from a partition's leader. Raises AdminError."""
+        try:
+            return await self._read_rows(number, scan)
+        except InvalidRequest as error:
+            if OWNER not in scan.columns or not error.message.startswith(UNKNOWN_COLUMNS):
+                raise
+        # The leader runs a release without namespaces, so all rows belong to the default one.
+        at, known = scan.columns.index(OWNER), tuple(name for name in scan.columns if name != OWNER)
+        page = await self._read_rows(number, msgspec.structs.replace(scan, columns=known))
+        return Page([(*row[:at], DEFAULT, *row[at:]) for row in page.rows], page.next)
+
+    async def _read_rows(self, number: int, scan: Scan) -> Page:
         return await READ_ROWS.at_leader(
             self._node.router, number, (number, scan), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
         )
@@ -273,10 +293,6 @@ class Queries:
     @property
     def catalog(self) -> Catalog:
         return self._node.catalog
-
-    @property
-    def may_have_namespaces(self) -> bool:
-        return self._node.may_have_namespaces
 
     @property
     def partitions(self) -> int:
@@ -331,14 +347,16 @@ class _Query:
             if part is not None:
                 part.view.close()
 
-    def run(self, statement: str, encode: Callable[[Answer], T], caller: Caller, seconds_max: float) -> T:
+    def run(
+        self, statement: str, encode: Callable[[Answer], T], caller: Caller, seconds_max: float, among_namespaces: bool
+    ) -> T:
         """Run the statement. Raises QueryError or AdminError."""
         from holdfast_cluster.sql.engine import run  # Imported on first use, because SQLite takes 3 MiB.
 
         self._deadline = time.monotonic() + seconds_max
         fetch: Fetch = partial(with_callers, self._fetch)
         views: list[Visibility | NamespaceView] = []  # From the statement to the partitions.
-        if caller.namespace or caller.is_tenant or self._queries.may_have_namespaces:
+        if among_namespaces:
             own = NamespaceView(fetch, caller)
             fetch, views = own.rows, [own]
         else:

@@ -200,6 +200,9 @@ class MemoryNode:
     def may_have_namespaces(self) -> bool:
         return bool(self.catalog.namespace_names)
 
+    async def confirm_catalog(self) -> bool:
+        return True
+
     async def spread_catalog(self) -> None:
         """Do nothing, because there are no other nodes."""
 

@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.namespace import Content
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import NAMESPACE_HEADER
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node
-from tests.waiting import until
+from tests.waiting import SECONDS_MAX, until
 
 STAGING = {NAMESPACE_HEADER: "staging"}
 shop, cart, order, paid = (
@@ -288,6 +288,43 @@ async def test_the_jobs_of_others_never_keep_an_administrator_from_starting_one(
             1,
             3,
         ]
+
+
+async def test_the_quota_of_jobs_applies_on_a_node_without_tokens(tmp_path, monkeypatch):
+    monkeypatch.setattr(parts.JobParts, "_select", lambda *_: asyncio.Event().wait())
+    async with serving(tmp_path, "staging", settings={"security.tokens": ""}) as (live, _):
+        await live.ok("PATCH", "/namespaces/staging/quotas", {"jobs": 1}, None)
+        request = "POST", "/jobs", {"action": "kill", "filter": {"service": "shop"}}, None
+        assert [(await live.request(*request, headers=STAGING))[0] for _ in range(2)] == [200, 429]
+
+
+@pytest.mark.slow
+async def test_an_invocation_names_its_caller_to_the_tokens_that_cover_it(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENTRIES, "bob", 'role = "operator"\nservices = ["shop"]\nnamespaces = ["staging"]')
+    async with serving(tmp_path, "", "staging") as (live, default, staging):
+
+        async def shown(invocation_id, field):
+            path = f"/invocations/{invocation_id}/journal"
+            return [(await live.ok("GET", path, who=who, headers=STAGING))[field] for who in ("ada", "team", "bob")]
+
+        async def callee_of(handle):
+            async with asyncio.timeout(SECONDS_MAX):
+                while True:
+                    for row in await live.sql(
+                        f"SELECT id FROM sys_invocation WHERE invoked_by_id = '{handle.id}'", "team"
+                    ):
+                        return row["id"]
+
+        await live.ok("PUT", "/services/shop/exports/default", who="team")
+        sent = await staging.send(abroad, "staging")
+        assert await shown(sent.id, "calling_token") == ["ada", "ada", "(hidden)"]
+        for caller, expected in (
+            (sent, ["shop"] * 3),
+            (await staging.send(occupy["a"]), ["cart", "cart", "(hidden)"]),
+            (await default.send(abroad, "staging"), ["default::shop", "(hidden)", "(hidden)"]),
+        ):
+            assert await shown(await callee_of(caller), "calling_service") == expected
+        assert "token ada" in (await live.cli("invocations", "describe", sent.id, who="team")).out
 
 
 @pytest.mark.slow

@@ -48,7 +48,8 @@ _DECLARED: Mapping[Text, str] = {
         JobFilter.service since until search status attribute where caller operation ListCallsRequest.state
         StateEntry.name StateListSummary.name ReadListRequest.name EditStateRequest.version clear clear_lists
         JournalEntry.name LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
-        process SourceReport.problem topic sequence KafkaSubscription.source sink
+        process SourceReport.problem topic sequence KafkaSubscription.source sink calling_token
+        calling_service
     """,
     Text.SENTENCE: "Deployment.address Trouble.address",
 }

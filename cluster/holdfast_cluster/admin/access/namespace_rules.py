@@ -53,10 +53,9 @@ async def register_deployment(call: RestrictedCall, request: pb.RegisterDeployme
 
 
 async def move_deployment(call: RestrictedCall, request: pb.MoveDeploymentRequest) -> Any:
-    if call.among_namespaces:
-        deployment: pb.Deployment = await call.look_up("GetDeployment", pb.GetDeploymentRequest(id=request.id))
-        if not any(call.caller.covers(service.name) for service in deployment.services):
-            raise unknown_deployment(request.id)
+    deployment: pb.Deployment = await call.look_up("GetDeployment", pb.GetDeploymentRequest(id=request.id))
+    if not any(call.caller.covers(service.name) for service in deployment.services):
+        raise unknown_deployment(request.id)
     return await call.run(request)
 
 

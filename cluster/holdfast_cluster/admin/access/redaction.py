@@ -49,7 +49,7 @@ _VISIBLE: Mapping[str, str] = {
     "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
     " on_failure on_failure_id earlier_run_of replaced_run_id",
     "InvocationReset": "earlier_run_id",
-    "InvocationDetail": "",
+    "InvocationDetail": "calling_service calling_token",
     "JournalEntry": "type_name name issued_at details",
     "LogLine": "level",
     "Awaited": "awakeable_id signal",

@@ -28,9 +28,10 @@ from holdfast_cluster.admin.invocations.steering import (
 from holdfast_cluster.admin.schedules.management import unknown_schedule
 from holdfast_cluster.ingress.service_check import BEYOND_THE_JOURNAL
 from holdfast_cluster.routing.admin_error import AdminError, Forbidden, NotFound
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import HIDDEN, Caller
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import namespace_of, reference_to
 
 T = TypeVar("T")
 
@@ -46,7 +47,7 @@ class RestrictedCall:
     look_up: Callable[[str, Message], Awaitable[Any]]
     """Runs the reading operation with this name without restrictions, to learn which service something belongs to."""
     among_namespaces: bool = True
-    """False if the request is in the default namespace, and the cluster is known to have no other."""
+    """False if the request is in the default namespace, and the cluster has no other; see `sole_namespace`."""
 
     def check(self, service: str) -> None:
         if not self.caller.covers(service):
@@ -168,6 +169,23 @@ async def of_invocation(call: RestrictedCall, request: Any) -> Any:
     """The restriction of an operation whose request has an invocation's ``id``."""
     await _own_service(call, request.id)
     return await call.run(request)
+
+
+async def get_invocation(call: RestrictedCall, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
+    """Like `of_invocation`, and it hides a starter that the token does not cover."""
+    detail: pb.InvocationDetail = await of_invocation(call, request)
+    caller, service = call.caller, detail.calling_service
+    if caller.services is None:
+        is_covered = caller.namespaces is None or namespace_of(service) in caller.namespaces
+    else:
+        is_covered = caller.covers(service)
+        if detail.calling_token not in ("", caller.name):
+            detail.calling_token = HIDDEN
+    if service and not is_covered:
+        detail.calling_service = HIDDEN
+    elif service:  # `names` can't do this, because a service of the default namespace has no prefix to translate.
+        detail.calling_service = reference_to(caller.namespace, service)
+    return detail
 
 
 async def onto_deployment(

@@ -253,6 +253,10 @@ def invocation_detail(
         raise InvalidRequest(f"page_size is {request.page_size:,}, the limit is {ENTRIES_MAX:,}")
     invocation = invocation_message(row, partition, describe_wait(row, storage), attempt)
     detail = admin_pb2.InvocationDetail(invocation=invocation)
+    if row.by is InvokedBy.SERVICE:
+        detail.calling_service = row.caller
+    elif row.by is InvokedBy.INGRESS:
+        detail.calling_token = row.caller
     if row.status is Status.COMPLETED and row.failure is None:
         output = result_value(storage, row)
         if request.whole_output or len(output) <= OUTPUT_BYTES_MAX:

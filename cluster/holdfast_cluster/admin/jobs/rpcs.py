@@ -35,7 +35,7 @@ from holdfast_cluster.routing.admin_error import (
     NotUpgraded,
     Unavailable,
 )
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.caller import ANONYMOUS, Caller
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
@@ -231,7 +231,9 @@ class JobRpcs:
         return msgspec.json.decode(response.rows, type=list[Any])
 
     async def _create_job(self, job: Job, ids: bytes, caller: Caller) -> pb.Job:
-        return await self._change_job(_Create(job, ids, caller.reaches_cluster and caller.namespaces is None))
+        # Without tokens everybody would be an administrator, and no quota would apply.
+        is_administrator = caller.name != ANONYMOUS and caller.reaches_cluster and caller.namespaces is None
+        return await self._change_job(_Create(job, ids, is_administrator))
 
     async def _change_job(self, change: _Create | _Cancel) -> pb.Job:
         router = self._job_node.router

@@ -56,6 +56,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("result", _result(detail)),
             ("last failure", _last_failure(item)),
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),
+            ("caller", f"token {detail.calling_token}" if detail.calling_token else detail.calling_service),
             ("scheduled for", local_time(item.scheduled_for_ms) if item.scheduled_for_ms else ""),
             ("cancelled", local_time(item.cancelled_at_ms) if item.cancelled_at_ms else ""),
             ("deadline", local_time(item.deadline_at_ms) if item.deadline_at_ms else ""),

@@ -82,7 +82,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						callers.map(caller => [link(`invocations/${caller.id}`, {}, state(stateOf(caller), ""), target(caller)), icon("call")])
 					),
 				title(row),
-				about(row),
+				about(row, journal),
 				!row.completed_at && waits(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
 				failures(row, journal),
@@ -178,7 +178,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		isGone ? go("invocations") : load();
 	}
 
-	function about(row) {
+	function about(row, journal) {
 		return facts([
 			["Id", copy(row.id)],
 			["Duration", row.completed_at ? duration(took(row)) : [ago(row.created_at), " so far"]],
@@ -189,6 +189,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					? [" by the schedule ", link(`schedules/${url(row.invoked_by_id)}`, {}, row.invoked_by_id)]
 					: ` by ${{ ingress: "a client", service: "a handler" }[row.invoked_by] ?? "an operator"}`
 			],
+			journal.calling_service && ["Caller", journal.calling_service],
+			journal.calling_token && ["Caller", `token ${journal.calling_token}`],
 			row.cancelled_at && ["Cancelled", ago(row.cancelled_at), " ago", row.completion_failure ? "" : ", but its handler went on"],
 			row.unread_signals > 0 && ["Unread signals", h("span.bad", number(row.unread_signals))],
 			row.earlier_run_of && ["Earlier run of", toInvocation(row.earlier_run_of, h("code", row.earlier_run_of))],

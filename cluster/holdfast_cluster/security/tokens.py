@@ -188,6 +188,9 @@ LOG_INTERVAL_SECONDS = 10.0
 """Minimum interval between two log lines about refused requests."""
 
 
+PROVIDER_TOKEN_CHARACTERS_MAX = 16_384
+
+
 class TokensError(OSError):
     """The file of tokens can't be used. The message explains why."""
 
@@ -199,6 +202,11 @@ class Refusal(Enum):
     EXPIRED = (401, "this token has expired: ask for a new one")
     FORBIDDEN = (403, "the role of this token does not allow that")
     # The rest concern only the tokens of a sign-on provider.
+    TOO_LONG = (
+        401,
+        f"this token exceeds the limit of {PROVIDER_TOKEN_CHARACTERS_MAX:,} characters; "
+        "have the provider include fewer groups or claims",
+    )
     WRONG_ISSUER = (401, "this token was issued by another provider")
     WRONG_AUDIENCE = (401, "this token was issued for another audience")
     INVALID = (401, "the signature, the algorithm or a required claim of this token is not valid")

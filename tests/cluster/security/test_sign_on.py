@@ -92,7 +92,7 @@ async def test_only_a_current_token_of_the_provider_for_this_audience_is_accepte
         ({"algorithm": "none", "key": ""}, Refusal.INVALID),
         ({"algorithm": "HS256", "key": provider.published[0]["x"]}, Refusal.INVALID),
         ({"key": ec.generate_private_key(ec.SECP256R1())}, Refusal.INVALID),
-        ({"padding": "a" * 20_000}, Refusal.UNKNOWN),
+        ({"padding": "a" * 20_000}, Refusal.TOO_LONG),
     ]:
         assert await verdict(tokens, provider.token("platform", **changes)) == expected, changes
     for token in (

@@ -18,7 +18,15 @@ from msgspec.structs import replace
 from holdfast_cluster.security.sign_on.keys import ProviderKeys
 from holdfast_cluster.security.sign_on.oauth import CodeFlow, ProviderApi, ProviderUnavailable, SignOnFailed, base64url
 from holdfast_cluster.security.sign_on.settings import SETTING, SignOnSettings, claim, read_settings
-from holdfast_cluster.security.tokens import RELOAD_INTERVAL_SECONDS, Access, Entry, Refusal, TokensError, file_stamp
+from holdfast_cluster.security.tokens import (
+    PROVIDER_TOKEN_CHARACTERS_MAX,
+    RELOAD_INTERVAL_SECONDS,
+    Access,
+    Entry,
+    Refusal,
+    TokensError,
+    file_stamp,
+)
 from holdfast_proto.text import Unreadable, read_secret
 
 logger = logging.getLogger(__name__)
@@ -26,7 +34,6 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 KEYS_FILE = "sign-on-keys.json"
-TOKEN_CHARACTERS_MAX = 16_384
 NAME_CHARACTERS_MAX = 255
 """The longest subject that OpenID Connect allows."""
 VERIFIED_MAX = 1_024
@@ -96,7 +103,9 @@ class Provider:
         self._reload()
         if (known := self._verified.get(token)) is not None:
             return known
-        claims = self._keys.verify(token, self._audiences) if len(token) <= TOKEN_CHARACTERS_MAX else Refusal.UNKNOWN
+        if len(token) > PROVIDER_TOKEN_CHARACTERS_MAX:
+            return Refusal.TOO_LONG
+        claims = self._keys.verify(token, self._audiences)
         if isinstance(claims, Refusal):
             return claims
         if len(self._verified) >= VERIFIED_MAX:

@@ -3414,19 +3414,23 @@ class EraseKeyRequest(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    REMOVED_SERVICE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     key: _builtins.str
     dry_run: _builtins.bool
+    removed_service: _builtins.bool
+    """Accept a service that is gone, although its name can't be checked."""
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         key: _builtins.str = ...,
         dry_run: _builtins.bool = ...,
+        removed_service: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "key", b"key", "removed_service", b"removed_service", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

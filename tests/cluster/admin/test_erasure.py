@@ -133,6 +133,15 @@ async def test_no_file_has_the_values_or_the_key_afterwards_and_all_else_remains
         assert "in the same segment" in (await live.cli("log", "read")).out
 
 
+async def test_a_key_of_a_deleted_namespace_is_erased_once_the_name_is_confirmed(tmp_path):
+    async with live_node(tmp_path, has_app=False) as live, customers(live, "blue"):
+        assert (await live.cli("namespaces", "delete", "blue", "--yes")).code == 0
+        erase = "erase", "customer", KEY, "--namespace", "blue", "--yes", "--wait", "1m"
+        refused = await live.cli(*erase)
+        assert (refused.code, "--removed-service" in refused.err, bool(places(tmp_path))) == (3, True, True)
+        assert ((await live.cli(*erase, "--removed-service")).code, places(tmp_path)) == (0, set())
+
+
 async def test_unfinished_work_prevents_it_and_other_copies_are_erased_or_named(tmp_path, monkeypatch):
     async with live_node(tmp_path, has_app=False) as live, customers(live):
         assert (await live.request("POST", "/erasures", ERASE | {"service": "costumer"}))[0] == 404

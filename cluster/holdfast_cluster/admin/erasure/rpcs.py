@@ -32,7 +32,13 @@ class ErasureRpcs:
         if not request.service or not request.key:
             raise InvalidRequest("an erasure needs a service and a key")
         extent = await find_extent(self._node.router, request.service, request.key)
-        if not extent.levels and not extent.has_state:  # A service that was removed may have left some.
+        if not (extent.levels or extent.has_state or request.removed_service):  # The name may be mistyped.
+            if request.service not in self._node.catalog.services:
+                raise NotFound(
+                    f"service {request.service[:80]!r} is not registered, and the key has no rows; if the service was "
+                    "removed or its namespace deleted, pass --removed-service (removed_service in the API) to erase "
+                    "what remains in the files"
+                )
             check_keyed(self._node.catalog, request.service)
         extent.check_idle()
         own, places = sum(map(extent.is_own, extent.invocations)), extent.not_erased()

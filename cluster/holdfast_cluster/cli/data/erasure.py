@@ -33,11 +33,21 @@ wait_option = click.option(
 @click.argument("service")
 @click.argument("key")
 @scope_option
+@click.option("--removed-service", is_flag=True, help="Accept a service that is gone, also with its namespace.")
 @wait_option
 @yes_option
 @dry_run_option
 @client_options
-def erase(service: str, key: str, scope: str, wait: float | None, yes: bool, address: str, as_json: bool) -> None:
+def erase(
+    service: str,
+    key: str,
+    scope: str,
+    removed_service: bool,
+    wait: float | None,
+    yes: bool,
+    address: str,
+    as_json: bool,
+) -> None:
     """Erase a key from the tables, the log and the backup.
 
     This deletes the key's state, its invocations and the calls that they made, unless one of them is unfinished. The
@@ -52,7 +62,8 @@ def erase(service: str, key: str, scope: str, wait: float | None, yes: bool, add
 
     if as_json and not yes and not is_dry_run():
         raise CommandFailed("erasing a key with --json needs --yes", USAGE)
-    request, name = pb.EraseKeyRequest(service=service, key=within(scope, key), dry_run=True), f"{service}/{key}"
+    request = pb.EraseKeyRequest(service=service, key=within(scope, key), dry_run=True, removed_service=removed_service)
+    name = f"{service}/{key}"
     with connect(address) as node:
         if is_dry_run() or not yes:
             found = node.rpc(node.admin.EraseKey, request, seconds_max=SEARCH_SECONDS_MAX)

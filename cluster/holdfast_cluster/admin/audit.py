@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import grpc
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from holdfast_cluster.admin.audit_services import ServiceFinder, named_service
 from holdfast_cluster.admin.audit_table import AuditTable
@@ -24,9 +25,9 @@ from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.security.tokens import TOKEN
-from holdfast_partition_processor.model.audit import CLUSTER, AuditOutcome
+from holdfast_partition_processor.model.audit import CLUSTER, WHOLE_CLUSTER, AuditOutcome, whole_namespace
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.namespaces import DEFAULT, BadNamespace, parse_namespace, qualify
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +54,20 @@ class Audited(NamedTuple):
     method: str
     request: Message
     service: str = ""  # The stored name, if the request concerns a single service.
+    is_of_cluster: bool = False
+
+    def owners(self) -> tuple[str, ...]:
+        """Return the ``service`` of each record. What the cluster does to a namespace is in the logs of both."""
+        if not self.is_of_cluster:
+            return (self.service or whole_namespace(self.caller.namespace),)
+        if not isinstance(self.request, pb.NamespaceRequest | pb.SetNamespaceQuotasRequest):
+            return (self.service or WHOLE_CLUSTER,)
+        try:
+            namespace = parse_namespace(self.request.name)
+        except BadNamespace:
+            return (WHOLE_CLUSTER,)
+        # The cluster's records are listed with those of the default namespace, which would show two.
+        return (WHOLE_CLUSTER, whole_namespace(namespace)) if namespace else (whole_namespace(namespace),)
 
 
 class AuditLog:
@@ -62,10 +77,12 @@ class AuditLog:
         self._table = table
         self._services = services
 
-    async def begin(self, caller: Caller, method: str, request: Message) -> Audited:
+    async def begin(self, caller: Caller, method: str, request: Message, *, is_of_cluster: bool = False) -> Audited:
         """Find the service of a request. Call this before the work, which may delete what the request names."""
+        if is_of_cluster:  # No header may hide its record.
+            caller = replace(caller, namespace=DEFAULT)
         service = "" if self._services is None else await self._services.of_request(caller, request)
-        return Audited(caller, method, request, service)
+        return Audited(caller, method, request, service, is_of_cluster)
 
     async def services_of(self, caller: Caller, invocation_ids: Sequence[str]) -> Mapping[str, str]:
         """Do the work of `begin` for many invocations. Those whose service is not known are left out."""
@@ -110,9 +127,9 @@ class AuditLog:
         what = TOKEN.sub("hf_…", denial.what)[:VALUE_CHARACTERS_MAX]
         if denial.caller is not UNIDENTIFIED:
             logger.info("%s was denied %r: %r", denial.caller.name, what, denial.reason[:DETAIL_CHARACTERS_MAX])
-        self._store(denial.caller, ACCESS_DENIED, what, AuditOutcome.REFUSED, denial.reason, denial.service)
+        self._store(denial.caller, ACCESS_DENIED, what, AuditOutcome.REFUSED, denial.reason, _owner_of(denial))
 
-    def event(self, operation: str, target: str, detail: str = "", service: str = "") -> None:
+    def event(self, operation: str, target: str, detail: str = "", service: str = WHOLE_CLUSTER) -> None:
         """Record something that happened without a request."""
         logger.info("%s %s %s", operation, target, detail, extra={"who": CLUSTER, "did": operation})
         self._store(Caller(CLUSTER), operation, target, AuditOutcome.DONE, detail, service)
@@ -123,11 +140,12 @@ class AuditLog:
             await self._table.flush()
 
     def _record(self, audited: Audited, remark: str, outcome: AuditOutcome, detail: str) -> None:
-        caller, method, request, service = audited
+        caller, method, request = audited.caller, audited.method, audited.request
         where = f" in the namespace {caller.namespace}" if caller.namespace else ""
         target = _log(caller.name, method, request, where + remark)
         if not getattr(request, "dry_run", False):
-            self._store(caller, method, target, outcome, detail, service)
+            for owner in audited.owners():
+                self._store(caller, method, target, outcome, detail, owner)
 
     def _store(
         self, caller: Caller, method: str, target: str, outcome: AuditOutcome, detail: str, service: str
@@ -135,8 +153,15 @@ class AuditLog:
         if self._table is not None:
             target = _shortened(target, TARGET_CHARACTERS_MAX)
             detail = _shortened(_without_credentials(detail), DETAIL_CHARACTERS_MAX)
-            service = service[:VALUE_CHARACTERS_MAX] or qualify(caller.namespace, "")
+            service = service[:VALUE_CHARACTERS_MAX]
             self._table.append(caller.name, method, target, outcome, detail, service)
+
+
+def _owner_of(denial: Denial) -> str:
+    """Return the ``service`` of a denial's record. Without a namespace, it is the default's only for its own tokens."""
+    caller = denial.caller
+    is_in_namespace = caller.namespace or (not caller.reaches_cluster and DEFAULT in (caller.namespaces or (DEFAULT,)))
+    return denial.service or (whole_namespace(caller.namespace) if is_in_namespace else WHOLE_CLUSTER)
 
 
 def key_sha256(key: str) -> str:

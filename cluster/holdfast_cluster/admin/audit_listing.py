@@ -12,14 +12,13 @@ from holdfast_cluster.admin.invocations.listing import PAGE_MAX, ROWS_PER_ITERAT
 from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.routing.admin_error import InvalidRequest
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.security.audit_access import may_read_record, single_service
 from holdfast_cluster.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty
-from holdfast_proto.namespaces import namespace_of
 
 _EQUAL_FIELDS = ("caller", "operation", "service")
 
@@ -34,19 +33,15 @@ async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest
     own: list[pb.AuditRecord] = []
     while True:
         page = await call.run(scan)
-        own += [each for each in page.records if _is_visible(each, caller)]
+        for record in page.records:
+            if may_read_record(caller, record.caller, record.service):
+                record.service = single_service(record.service)
+                own.append(record)
         if len(own) >= size:
             return pb.ListAuditRecordsResponse(records=own[:size], next_page_token=str(own[size - 1].number - 1))
         if not page.next_page_token:
             return pb.ListAuditRecordsResponse(records=own)
         scan.page_token = page.next_page_token
-
-
-def _is_visible(record: pb.AuditRecord, caller: Caller) -> bool:
-    """A record of the default namespace without a service may concern the whole cluster."""
-    if record.caller == caller.name:
-        return namespace_of(record.service) == caller.namespace
-    return caller.covers(record.service) and (bool(record.service) or caller.reaches_cluster)
 
 
 class AuditRpcs:

@@ -17,7 +17,6 @@ from typing import Any
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
-from msgspec.structs import replace
 
 from holdfast_cluster.admin import sole_namespace
 from holdfast_cluster.admin.access import namespace_rules, restrictions
@@ -113,7 +112,7 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER
+from holdfast_proto.namespaces import NAMESPACE_HEADER
 
 logger = logging.getLogger(__name__)
 
@@ -602,10 +601,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
         if operation.audit is Audit.NONE:
             return await self._run_as(operation, request, caller)
-        is_of_cluster = operation.is_cluster_wide and caller.reaches_cluster  # No header may hide its record.
-        audited = await self.audit.begin(
-            replace(caller, namespace=DEFAULT) if is_of_cluster else caller, operation.name, request
-        )
+        is_of_cluster = operation.is_cluster_wide and caller.reaches_cluster
+        audited = await self.audit.begin(caller, operation.name, request, is_of_cluster=is_of_cluster)
         work = self._run_as(operation, request, caller)
         return await self.audit.run(audited, work, operation.audit is Audit.PER_ITEM)
 

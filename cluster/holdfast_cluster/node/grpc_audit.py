@@ -9,12 +9,10 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from msgspec.structs import replace
 
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.security.caller import ANONYMOUS, CLI_AGENT
 from holdfast_cluster.security.guards import grpc_caller
-from holdfast_proto.namespaces import DEFAULT
 
 INGRESS_TRAFFIC = frozenset(
     {
@@ -41,9 +39,8 @@ def audited(path: str, handler: Any, audit: AuditLog, *, is_exempt: bool) -> Any
         caller = grpc_caller()
         if is_exempt and (caller.name == ANONYMOUS or not _is_from_cli(context)):
             return await handler.unary_unary(request, context)
-        if not method.startswith("Ingress/"):  # Public logs belong to the whole cluster.
-            caller = replace(caller, namespace=DEFAULT)
-        begun = await audit.begin(caller, method, request)
+        is_of_cluster = not method.startswith("Ingress/")  # Public logs belong to the whole cluster.
+        begun = await audit.begin(caller, method, request, is_of_cluster=is_of_cluster)
         try:
             response = await handler.unary_unary(request, context)
         except grpc.aio.AbortError:  # The refusal of a call may quote its input.

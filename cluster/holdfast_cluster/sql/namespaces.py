@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from holdfast_cluster.routing.admin_error import Forbidden
+from holdfast_cluster.security.audit_access import may_read_record, single_service
 from holdfast_cluster.security.caller import HIDDEN, Caller
 from holdfast_cluster.sql.callers import Fetch
 from holdfast_cluster.sql.columns import COLUMNS, INVOCATIONS, OWNER, Row
@@ -74,15 +75,13 @@ class NamespaceView:
         owner, masks = TABLES[table].owner, self._masks(table)
         local = [item for item in filters if item.column in masks]
         needed = [owner, *(item.column for item in local)]
+        if table == "audit_log":
+            needed.append("caller")
         read = (*columns, *dict.fromkeys(name for name in needed if name not in columns))
         renamed = [(place, masks[name]) for place, name in enumerate(read) if name in masks]
         tests = [(read.index(item.column), value_test(table, item)) for item in local]
-        at = read.index(owner)
         for page in self._fetch(table, read, self.for_partitions(table, filters)):
-            own = set(filter(self._is_own, {row[at] for row in page}))
-            if table == "audit_log" and self._caller.reaches_cluster and not self._caller.namespace:
-                own.add(None)  # Records without a service may concern the whole cluster.
-            rows = [masked(row, renamed) for row in page if row[at] in own]
+            rows = [masked(row, renamed) for row in self._own_rows(table, read, page)]
             yield [row[: len(columns)] for row in rows if all(test(row[place]) for place, test in tests)]
 
     def rows_without_namespaces(
@@ -103,6 +102,14 @@ class NamespaceView:
                 kept.append(Filter(item.column, "=", (*item.values, *self._stored(item.values))))
         return tuple(kept)
 
+    def _own_rows(self, table: str, columns: tuple[str, ...], page: Sequence[Row]) -> list[Row]:
+        at = columns.index(TABLES[table].owner)
+        if table == "audit_log":
+            author = columns.index("caller")
+            return [row for row in page if may_read_record(self._caller, str(row[author]), str(row[at] or ""))]
+        own = set(filter(self._is_own, {row[at] for row in page}))
+        return [row for row in page if row[at] in own]
+
     def _is_own(self, name: object) -> bool:
         return isinstance(name, str) and namespace_of(name) == self._caller.namespace
 
@@ -114,6 +121,8 @@ class NamespaceView:
         masks: dict[str, Mask] = dict.fromkeys((declared.owner, *declared.names), lambda name: local_name(name) or None)
         if namespace:
             masks |= dict.fromkeys(declared.texts, partial(local_text, namespace))
+        if table == "audit_log":
+            masks["service"] = lambda name: local_name(single_service(name)) or None
         if table in INVOCATIONS:  # The caller of an exported service is in another namespace.
             masks["invoked_by_service_name"] = partial(reference_to, namespace)
             masks["invoked_by_target"] = lambda target: local_name(target) if self._is_own(target) else HIDDEN

@@ -179,6 +179,8 @@ class Visibility:
         return masks
 
     def _own_rows(self, table: str, page: Sequence[Row], place: int) -> Sequence[Row]:
+        if table == "audit_log":  # `NamespaceView` has selected the records, which include the caller's own.
+            return page
         own = self._own_values(OWNERS[table][0], {value for row in page if isinstance(value := row[place], str)})
         return [row for row in page if row[place] in own]
 

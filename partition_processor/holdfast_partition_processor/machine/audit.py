@@ -30,9 +30,10 @@ from holdfast_partition_processor.model.audit import (
     AuditOutcome,
     AuditRecord,
     RecordAudit,
+    whole_namespace,
 )
 from holdfast_partition_processor.model.release import AUDIT_SHARES_FORMAT
-from holdfast_proto.namespaces import namespace_of, qualify
+from holdfast_proto.namespaces import namespace_of
 
 DELETED_RECORDS_MAX = 100
 """Records of each kind that one command deletes in addition to as many as it adds, so that it does not delay calls."""
@@ -110,12 +111,13 @@ def _note_settings(context: ApplyContext, command: RecordAudit) -> None:
 def _note_pruning(context: ApplyContext, deleted: list[AuditRecord], cause: str) -> None:
     """Count deleted records in one record for each day, cause and namespace. Its id's row has its key and the count."""
     storage = context.storage
-    for namespace, added in Counter(namespace_of(each.service) for each in deleted).items():
-        id = _hash(PRUNED, context.now_ms // _DAY_MS, namespace, cause)
+    owners = Counter(each.service and whole_namespace(namespace_of(each.service)) for each in deleted)
+    for owner, added in owners.items():
+        id = _hash(PRUNED, context.now_ms // _DAY_MS, owner, cause)
         noted = storage.get(t.AUDIT_INDEX, _IDS, id)
         if not noted:
             first = AuditRecord(id, context.now_ms, CLUSTER, "", PRUNED, cause, AuditOutcome.DONE)
-            noted = _append(storage, replace(first, service=qualify(namespace, "")))
+            noted = _append(storage, replace(first, service=owner))
         key, count = noted[:8], int.from_bytes(noted[8:]) + added
         storage.put(t.AUDIT, b"", key, replace(_stored(storage, key), detail=f"count={count}"))
         storage.put(t.AUDIT_INDEX, _IDS, id, key + count.to_bytes(8))

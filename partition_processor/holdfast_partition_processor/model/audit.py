@@ -6,6 +6,8 @@ from enum import IntEnum
 
 import msgspec
 
+from holdfast_proto.namespaces import SEPARATOR
+
 RECORD_ID_BYTES = 16
 REFUSALS_MAX = 10_000
 """Refusals that are kept of each caller. They have their own limit, so that they can't displace other records."""
@@ -20,6 +22,14 @@ SETTINGS = b"audit retention", b"audit records max"
 
 LAST_RECORD = b"audit last"
 """The key in META of the newest record's number."""
+
+WHOLE_CLUSTER = ""
+"""The ``service`` of a record that belongs to no namespace. Releases without namespaces also use it for the default."""
+
+
+def whole_namespace(namespace: str) -> str:
+    """Return the ``service`` of a record that belongs to a namespace, but to no single service."""
+    return namespace + SEPARATOR
 
 
 class AuditOutcome(IntEnum):
@@ -41,8 +51,7 @@ class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
     outcome: AuditOutcome
     detail: str = ""  # The error's message, or the id of what the operation created.
     service: str = ""
-    """The stored name of the service that the request concerns. If it is not known to be a single one, the local name
-    is empty, which leaves the prefix of the request's namespace."""
+    """The stored name of the service that the request concerns, or else `whole_namespace` or `WHOLE_CLUSTER`."""
 
 
 class RecordAudit(msgspec.Struct, frozen=True, array_like=True, tag=75):

@@ -241,11 +241,20 @@ async def test_a_namespace_sees_only_its_records_and_cannot_hide_a_change_of_the
         await live.ok("POST", "/cluster/partitions/0/snapshot", headers=staging)
         await live.request("DELETE", "/schedules/nightly", headers=staging)
         await live.request("POST", "/erasures", {"service": "cart", "key": "k"}, headers=staging)
-        in_staging = [("DeleteSchedule", ""), ("EraseKey", "cart")]
+        await live.ok("PUT", "/limits/rules/api", {"at_once": 2})
+        await live.request("DELETE", "/schedules/nightly", who="bob")
+        for name in ("default", "staging"):
+            await live.ok("PATCH", f"/namespaces/{name}/quotas", {"jobs": 1})
+        await live.request("PUT", "/services/cart/exports/default", headers=staging)
+        await live.ok("DELETE", "/namespaces/staging")
+        quotas, deletion = ("SetNamespaceQuotas", ""), ("DeleteNamespace", "")
+        in_default = [("SetLimit", ""), ("DeleteSchedule", ""), quotas]
+        in_staging = [("DeleteSchedule", ""), ("EraseKey", "cart"), quotas, ("ExportService", "cart"), deletion]
         for who, headers, expected in (
-            ("ada", {}, [("SnapshotPartition", "")]),
+            ("ada", {}, [("SnapshotPartition", ""), *in_default, quotas, deletion]),
             ("ada", staging, in_staging),
-            ("eve", {}, []),
+            ("eve", {}, in_default),
+            ("bob", {}, [("DeleteSchedule", "")]),
         ):
             listed = (await live.ok("GET", "/audit", who=who, headers=headers))["records"][::-1]
             query = {"query": "SELECT operation, service FROM audit_log ORDER BY number"}

@@ -73,7 +73,7 @@ def test_sql_shows_no_row_of_another_service_and_no_payload(site: Tenants, table
     everything = site.rows("admin", f"SELECT * FROM {table}")  # Rows may disappear meanwhile, but none appear.
     assert (limited.status, status.status) == (200 if table in OWNERS else 403, 200 if table in STATUS_COLUMNS else 403)
     if table == "audit_log":  # It has the refused requests for the token's services, whoever sent them.
-        assert {row["service"] for row in limited.json["rows"]} == {"shop"}
+        assert {row["service"] for row in limited.json["rows"] if row["caller"] != "read-only-limited"} == {"shop"}
     elif table in OWNERS:
         of_visitors = [row for row in limited.json["rows"] if "visitor" not in str(row)]
         assert FOREIGN not in str(of_visitors)

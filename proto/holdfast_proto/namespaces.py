@@ -85,6 +85,11 @@ def without_prefixes(message: str) -> str:
     return _PREFIX.sub("", message) if SEPARATOR in message else message
 
 
+def quoted(name: str) -> str:
+    """Quote a local name for a message. The separator is escaped, so that no part of it is removed as a prefix."""
+    return repr(name).replace(SEPARATOR, f"\\u{ord(SEPARATOR):x}")
+
+
 def method_path(path: str, namespace: str | None) -> str:
     """Return the gRPC path for a client that names a namespace.
 

@@ -15,6 +15,7 @@ from holdfast_proto.namespaces import (
     local_name,
     namespace_of,
     parse_namespace,
+    quoted,
 )
 from holdfast_proto.workers import covers
 
@@ -85,7 +86,7 @@ class Caller(msgspec.Struct, frozen=True):
 
     def not_covered(self, service: str) -> str:
         """Return the refusal for a service that the caller has named. It does not reveal whether the service exists."""
-        return f"{self._restriction()}, and may not use {local_name(service)[:80]!r}"
+        return f"{self._restriction()}, and may not use {quoted(local_name(service)[:80])}"
 
     def needs_all_services(self, what: str) -> str:
         """Return the refusal for something that does not belong to one service."""

@@ -631,7 +631,8 @@ class Node:
         if not self.catalog.namespaces or (invoker := self.invokers.get(partition)) is None:
             return False
         namespace = namespace_of(command.target.service)
-        return 0 < self.catalog.namespace(namespace).quotas.backlog <= invoker.namespace_backlog(namespace)
+        quota = self.catalog.namespace(namespace).quotas.backlog
+        return 0 < quota <= invoker.namespace_backlog(namespace) + self.stalled[partition].waiting.count(namespace)
 
     def _set_deployments(self, rows: CatalogRows) -> None:
         self.deployments.update(self.processors[CATALOG_PARTITION].deployments_index, rows)

@@ -13,6 +13,7 @@ from itertools import chain
 from holdfast_partition_processor.leader.recent import RecentInvocations
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
+from holdfast_partition_processor.leader.waiting_calls import WaitingCalls
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
@@ -70,7 +71,7 @@ class HandlerStalls:
 class StalledInvocations:
     """The stalled invocations of one partition, for one term of its leader.
 
-    It also owns the trackers of the newest invocations (``recent``) and of the schedules (``schedules``).
+    It also owns the trackers of the newest invocations (``recent``), the ``schedules`` and the ``waiting`` calls.
     """
 
     def __init__(self, storage: Storage, reconnects: RetryOnReconnect | None = None) -> None:
@@ -80,6 +81,7 @@ class StalledInvocations:
         self.reconnects = reconnects
         self.recent = RecentInvocations()
         self.schedules = ScheduleWatch(storage)
+        self.waiting = WaitingCalls(storage)
         self._reading: asyncio.TimerHandle | asyncio.Handle | None = None
 
     def start(self) -> None:
@@ -91,6 +93,8 @@ class StalledInvocations:
         if row.earlier_run_of:
             self.recent.copied(row)
             return
+        if self.waiting.is_tracking:
+            self.waiting.changed(row)
         if (not row.has_started or row.status is Status.SCHEDULED) and row.status is not Status.COMPLETED:
             self.recent.created(row)
             return
@@ -132,6 +136,7 @@ class StalledInvocations:
             self._reading.cancel()
         self.handlers.clear()
         self.schedules.close()
+        self.waiting.close()
         self.recent = RecentInvocations()  # It would miss the invocations that later leaders create.
         if self.reconnects is not None:
             self.reconnects.close()

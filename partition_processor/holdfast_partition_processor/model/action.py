@@ -231,7 +231,8 @@ class Ship(msgspec.Struct, frozen=True):
 class StallChanged(msgspec.Struct, frozen=True, gc=False):
     """An invocation's row, for the leader's tracking of stalled invocations.
 
-    It is reported when the invocation is or just was failing or paused, and when it is new and has to wait.
+    It is reported when the invocation is or just was failing or paused, and when it has to wait for its first
+    attempt, or ends during that wait.
     """
 
     invocation: Invocation

@@ -27,6 +27,7 @@ from holdfast_cluster.admin.namespaces import steps
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.security.caller import Caller
 from holdfast_cluster.security.tokens import make_token
+from holdfast_partition_processor.leader import waiting_calls
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.namespace import Content
@@ -269,6 +270,40 @@ async def test_quotas_queue_and_then_refuse_one_namespace_until_they_are_lifted(
         assert quotas == {"running_per_partition": 0, "backlog_per_partition": 2, "jobs": 0}
         await live.poll("/namespaces", has_usage(3, 0))
         RELEASES["quota"].set()
+
+
+@pytest.mark.parametrize(("service", "path"), [("shop", "/shop/mourn/send"), ("cart", "/cart/a/fill/send")])
+async def test_calls_of_a_paused_service_count_as_backlog_until_they_start_or_end(tmp_path, monkeypatch, service, path):
+    monkeypatch.setattr(waiting_calls, "ROWS_PER_PAGE", 1)
+    async with serving(tmp_path, "staging", settings={"node.partitions": 1}) as (live, _):
+
+        async def send(query=""):
+            return await live.request("POST", path + query, who="team", port=live.node.http.port)
+
+        async def reaches(backlog):
+            await live.poll("/namespaces", lambda found: found["namespaces"][1]["backlog"] == backlog)
+
+        await live.ok("POST", f"/services/{service}/pause", who="team")
+        await send()
+        await send()
+        await reaches(2)
+        await live.ok("PATCH", "/namespaces/staging/quotas", {"backlog_per_partition": 4})
+        await send("?delay=200ms")
+        _, last = await send()
+        await reaches(4)
+        assert (await send())[0] == 429
+        await live.request("PATCH", f"/invocations/{last['invocationId']}/kill", who="team")
+        await reaches(3)
+        await live.ok("POST", f"/services/{service}/resume", who="team")
+        await reaches(0)
+
+
+async def test_an_unknown_name_that_looks_like_a_stored_one_is_quoted_in_full(tmp_path):
+    async with serving(tmp_path, "", "staging") as (live, *_):
+        for who in ("ada", "team"):
+            for path in ("/blue%E2%88%B7shop/mourn", "/shop/blue%E2%88%B7mourn"):
+                status, body = await live.request("POST", path, who=who, port=live.node.http.port)
+                assert (status, r"'blue\u2237" in body["message"]) == (404, True), body
 
 
 async def test_the_jobs_of_others_never_keep_an_administrator_from_starting_one(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TypeAlias
 
@@ -25,7 +26,9 @@ from holdfast_partition_processor.model.namespace import (
     DeleteContent,
     ReopenNamespace,
 )
+from holdfast_proto.namespaces import DEFAULT
 
+COUNT_SECONDS_MAX = 2.0
 KEYS_PER_COMMAND = 32
 """They are deleted in one loop iteration, which every call has to wait for."""
 
@@ -90,6 +93,17 @@ class NamespaceSteps:
         partition, step = request
         return await self._carry_out(self._node.processors[partition], step)
 
+    async def _count_waiting(self, partition: int, names: tuple[str, ...]) -> dict[str, int]:
+        """Return the calls that wait outside the invoker. A cluster without namespaces or quotas tracks none."""
+        if names == (DEFAULT,) and not self._node.catalog.namespaces:
+            return {DEFAULT: 0}
+        waiting = self._node.stalled[partition].waiting
+        try:
+            await asyncio.wait_for(waiting.scan(), COUNT_SECONDS_MAX)
+        except TimeoutError:
+            raise Unavailable(f"partition {partition} is still counting its backlog") from None
+        return {each: waiting.count(each) for each in names}
+
     async def _carry_out(self, processor: PartitionProcessor, step: Step) -> StepResult:
         if not processor.is_leading:
             raise Unavailable(f"partition {processor.partition} is not ready")
@@ -97,8 +111,12 @@ class NamespaceSteps:
             case ReadUsage(namespaces=names):
                 if (invoker := self._node.invokers.get(processor.partition)) is None:
                     return StepResult()
-                slots = invoker.namespace_slots()
-                return StepResult(usage={each: (slots.get(each, 0), invoker.namespace_backlog(each)) for each in names})
+                slots, waiting = invoker.namespace_slots(), await self._count_waiting(processor.partition, names)
+                return StepResult(
+                    usage={
+                        each: (slots.get(each, 0), invoker.namespace_backlog(each) + waiting[each]) for each in names
+                    }
+                )
             case Sweep():
                 return await _sweep(processor, step)
             case Count():

@@ -464,7 +464,7 @@ def finish(
     else:
         if row.status is Status.INVOKED:
             context.storage.delete(t.RUNNING, b"", row.id)
-        if row.retry_count or row.status is Status.PAUSED:
+        if row.retry_count or row.status is Status.PAUSED or not row.attempt:
             context.actions.append(StallChanged(replace(row, status=Status.COMPLETED)))
         permits.release_all(context, row)
         update.release_step_permits(context)

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.flow import StepPermit
-from holdfast_partition_processor.model.invocation import STALLED, TRANSITIONS, Invocation, Status
+from holdfast_partition_processor.model.invocation import QUEUED, STALLED, TRANSITIONS, Invocation, Status
 from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT
 from holdfast_partition_processor.model.stream import StreamState
 from holdfast_partition_processor.model.tables import Event
@@ -193,7 +193,8 @@ class InvocationUpdate(msgspec.Struct, eq=False, gc=False):
             row = replace(row, **changes)
         self.row = row
         context.storage.put_invocation(self.sub, row)
-        if before.retry_count or row.failed_steps or status in STALLED or before.status is _PAUSED:
+        wait_changed = not row.attempt and (status in QUEUED) != (before.status in QUEUED)
+        if before.retry_count or row.failed_steps or status in STALLED or before.status is _PAUSED or wait_changed:
             context.actions.append(StallChanged(row))
         if self.unsent:
             if keeps_running and row.attempt == before.attempt:

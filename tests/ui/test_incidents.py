@@ -61,6 +61,8 @@ def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     dialog = open_dialog(page, "Kill…")
     wait_for_text(dialog, "Equivalent command")
     advance(node)
+    wait_for_text(page.locator(".bulk"), "matching selected")
+    page.locator(", ".join(f"tr.chosen[data-key='{each}']" for each in unfinished(node, "crawl"))).first.wait_for()
     press(dialog, f"Kill {chains} invocations")
     wait_for_text(dialog, f"{chains} invocations still match")
 
@@ -85,6 +87,8 @@ def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
 def test_a_waiting_approval_is_answered_in_a_form_that_refuses_wrong_answers(node, page):
     question = hostile("Refund 250 EUR?")
     refund = send(node, "refunds/refund", question)
+    open_page(page, node, "invocations?service=refunds")
+    wait_for_text(page.locator(".rows"), question)
     open_page(page, node)
     page.get_by_role("link", name="Question", exact=True).click()
     dialog = open_dialog(page, "Answer…")
@@ -169,6 +173,10 @@ def test_a_lost_quorum_names_the_nodes_and_ends_when_one_returns(cluster, node, 
     try:
         open_page(page, node)
         wait_for_text(page.locator(".todo"), "node-2, node-3 can't be reached, and 2 partitions have no leader")
+        open_page(page, node, "cluster")
+        wait_for_text(page.locator(".matrix"), "unknown")
+        wait_for_text(page.locator("td[data-title='Last index']").first, "unknown")
+        assert not page.get_by_role("button", name="Remove…").count()
         for route in (
             "services",
             "deployments",
@@ -184,7 +192,7 @@ def test_a_lost_quorum_names_the_nodes_and_ends_when_one_returns(cluster, node, 
         restarted_ms = 1_000 * time.time()
         cluster.nodes[1].start()
         cluster.wait_until_ready([0, 1])
-        page.reload()
+        open_page(page, node)
         wait_for_text(page.get_by_label("Activity"), "lack the share of node-3,")
         wait_for_text(page.get_by_label("Activity"), "node-2 at")
         eventually(lambda: get("metrics/history").json()["counted_since"].get("node-2", 0) > restarted_ms, "its start")

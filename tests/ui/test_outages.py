@@ -28,6 +28,24 @@ def test_home_does_not_wait_for_the_deployments(node, leaderless):
     assert not requested
 
 
+def test_an_outage_counts_as_one_problem(node, page):
+    lost = {"name": "node-2", "alive": False, "state": "active", "fabric_address": "127.0.0.1:1"}
+    findings = [{"severity": "error", "message": f"finding {number}"} for number in range(6)]
+    found = {"troubles": [], "cluster": {"nodes": [lost], "partitions": [{"leader": ""}], "findings": findings}}
+    open_page(page, node)
+    assert page.evaluate("async found => (await import('/ui/attention.js')).problems(found).length", found) == 1
+
+
+@pytest.mark.parametrize(("name", "requests"), [("invocations", "/api/invocations"), ("objects", "/api/query")])
+def test_a_list_that_lacks_partitions_does_not_claim_to_be_empty(node, page, name, requests):
+    headers = {"x-holdfast-missing-partitions": "0"}
+    page.route(lambda url: requests in url, lambda route: route.fulfill(json={"rows": []}, headers=headers))
+    open_page(page, node, name)
+    wait_for_text(page, "Results are incomplete")
+    assert not page.locator("main .empty").count()
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_a_page_that_waits_or_fails_names_the_cause(node, leaderless):
     held = []
     leaderless.route("**/api/query", lambda route: None)

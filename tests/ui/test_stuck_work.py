@@ -57,6 +57,8 @@ def test_a_failing_child_among_many(node: RealNode, page: Any, tmp_path: Path, r
     wait_for_text(tree, f"{rows - 1} succeeded")
     wait_for_text(tree.locator(".branch"), "no-such-customer")
     wait_for_text(why, "no-such-customer")
+    wait_for_text(page.locator(".timeline"), "more entries")
+    assert not page.locator(".bar.call.moment").count(), "a call whose result is not loaded still took time"
     assert_fits_a_phone(page)
     assert f"{rows:,} calls: {rows - 1} succeeded, 1 " in node.done("invocations", "why", parent)
 

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
+from holdfast_cluster.admin.invocations.view import locked_since_ms
 from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.admin.waits import blockages, inquiry
+from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.metrics.problem_messages import describe_trouble
 from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.routing.router import Router
@@ -215,6 +217,36 @@ async def test_a_deadlock_is_reported_once_and_until_it_is_broken(work: Work, mo
         assert (await work.troubles(0, caller), list((await work.why(own, caller)).deadlock)) == ([], [])
     work.node.of(one).submit(c.PauseInvocation(one))
     assert await work.troubles(MINUTE) == []
+
+
+async def test_suspension_does_not_restart_the_ages_of_locks_and_deadlocks(work: Work) -> None:
+    node = work.node
+    earlier, queued = (node.invoke(number, "shop", key="a") for number in (1, 2))
+    began_ms = node.now_ms = node.now_ms + MINUTE
+    work.finish(earlier)
+    owners = {"a": queued, "b": node.invoke(3, "shop", key="b")}
+    for holder, other in zip(owners.values(), "ba", strict=True):
+        node.effects(holder, call(1, "shop", other))
+    work.deliver()
+    closed_ms = node.now_ms
+    node.now_ms += MINUTE
+    for key, holder in owners.items():
+        node.effects(holder, suspend(waiting_completions=[2]))
+        storage = node.of(holder).storage
+        lock, row = storage.get(t.LOCKS, b"", t.object_group("shop", key)), node.of(holder).invocation(holder)
+        assert lock is not None
+        assert row is not None
+        assert began_ms <= locked_since_ms(lock, row, storage) <= closed_ms < row.status_ms
+    [deadlock] = await work.troubles(MINUTE)
+    assert began_ms <= deadlock.since_ms <= closed_ms
+
+
+@pytest.mark.parametrize(("failures", "words"), [(6, "(6 times in a row)"), (8, "retries of steps within attempts")])
+def test_more_failures_than_attempts_are_explained(failures: int, words: str) -> None:
+    cause = pb.Cause(kind=pb.Cause.PAUSED, failure_code=500)
+    explained = pb.ExplainedInvocation(invocation=pb.Invocation(attempt=6, retry_count=failures), causes=[cause])
+    put_into_words(explained)
+    assert words in explained.causes[0].text
 
 
 async def test_a_cycle_that_a_signal_can_end_is_no_deadlock(work: Work) -> None:

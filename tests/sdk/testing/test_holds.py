@@ -465,7 +465,7 @@ async def test_why_names_the_holders_and_a_cycle(engine: Engine) -> None:
     explained = why(engine, waiter.id).invocations
     assert [cause.leads_to for cause in explained[0].causes] == ["", a.id, b.id]
     assert explained[2].causes[-1].text == f"{b.id} holds index 1 of the limit two"
-    assert "a permit of the limit" in detail_of(engine, waiter.id).invocation.waiting_for[0]
+    assert detail_of(engine, waiter.id).invocation.waiting_for == ["a permit of the limit two"]
     one, other = await start(engine, both, "x", "y"), await start(engine, both, "y", "x")
     await engine.advance(15)
     assert list(why(engine, one.id).deadlock) == [one.id, other.id]

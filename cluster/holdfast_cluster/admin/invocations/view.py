@@ -168,12 +168,12 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
         case Status.INBOXED:
             return [_describe_lock(row, storage)]
         case Status.LIMITED:
-            return [f"a permit of the limit {awaited_limit(row)}"]
+            return [_describe_permit(awaited_limit(row))]
         case Status.INVOKED:
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
             held = dict.fromkeys(hold.name for hold in row.holds if hold.is_waiting)
             waits = [f"a step's permit of the limit {name}" for name in names]
-            return waits + [f"a permit of the limit {name}" for name in held]
+            return waits + [_describe_permit(name) for name in held]
         case Status.BACKING_OFF:
             return [f"its next attempt at {format_time(row.next_retry_ms)}"]
         case Status.PAUSED:
@@ -190,6 +190,14 @@ def awaited_limit(row: Invocation) -> str:
     """Return the name of the limit that a LIMITED invocation waits for."""
     assert row.flow is not None, "a LIMITED invocation has limits"
     return row.flow.uses[row.permits_held].name
+
+
+def locked_since_ms(lock: t.Lock, holder: Invocation, storage: TableReader) -> int:
+    """Estimate when a lock was acquired, which is not stored. A holder that had to queue is dated by its next entry."""
+    times = [frame.appended_ms for _, frame in storage.scan(t.JOURNAL, t.sortable_id(holder.id), limit=2)]
+    if lock.first == 1 and holder.membership is None:  # No call has left the inbox, so the holder was never in it.
+        return min(holder.status_ms, max([holder.execute_at_ms, *times[:1]]))
+    return min(holder.status_ms, max(times)) if times[1:] else holder.status_ms
 
 
 def _describe_gathering(row: Invocation) -> str:
@@ -210,7 +218,14 @@ def _describe_lock(row: Invocation, storage: TableReader) -> str:
 
 def _describe_completions(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[str]:
     found = open_commands(row, storage, completions)
-    return [_describe_command(found[number]) if number in found else f"completion {number}" for number in completions]
+    texts = {number: _describe_command(command) for number, command in found.items()}
+    texts |= {hold.number: _describe_permit(hold.name) for hold in row.holds if hold.is_waiting}
+    return [texts.get(number, f"completion {number}") for number in completions]
+
+
+def _describe_permit(limit: str) -> str:
+    """The web UI finds a limit's queue by this text."""
+    return f"a permit of the limit {limit}"
 
 
 def _describe_command(command: OpenCommand) -> str:

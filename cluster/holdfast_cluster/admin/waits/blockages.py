@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeVar
 
 from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.waits.causes import REMARKS
 from holdfast_cluster.admin.waits.graph import HeldLimit, WaitGraph, is_full, read_limits, reference_to
 from holdfast_cluster.admin.waits.inquiry import inquiry_at
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -146,7 +147,8 @@ class BlockageWatch:
             await graph.follow([name])
             cycle = [graph.invocations[each] for each in graph.deadlock(name)]
             locking = [cause.leads_to for each in cycle for cause in each.causes if cause.kind == pb.Cause.OBJECT]
-            since_ms = max((each.invocation.modified_at_ms for each in cycle), default=now_ms)
+            waits = (cause for each in cycle for cause in each.causes if cause.kind not in REMARKS)
+            since_ms = max((cause.since_ms for cause in waits), default=now_ms)
             if name == min(locking, default=None):
                 trouble = _trouble(pb.Trouble.DEADLOCK, graph.invocations[name].invocation, len(cycle), since_ms)
                 trouble.involved.extend(reference_to(each.invocation) for each in cycle)

@@ -189,6 +189,8 @@ def _last_failure(cause: Cause, invocation: pb.Invocation) -> str:
     if not cause.HasField("failure_code"):
         return "its last attempt failed"
     times = f" ({invocation.retry_count} times in a row)" if invocation.retry_count > 1 else ""
+    if times and invocation.retry_count > invocation.attempt:
+        times = f" ({invocation.retry_count} failures in a row, counting the retries of steps within attempts)"
     return f"attempt {invocation.attempt} failed with {cause.failure_code}: {cause.detail}{times}"
 
 

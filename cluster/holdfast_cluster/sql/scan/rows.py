@@ -10,6 +10,7 @@ A scope is a namespace for keys and limits, and a limit key names a limit within
 
 from __future__ import annotations
 
+from holdfast_cluster.admin.invocations.view import locked_since_ms
 from holdfast_cluster.sql.columns import OWNER
 from holdfast_cluster.sql.enumerations import STORED_STATUS
 from holdfast_cluster.sql.scan.admin_columns import AUDIT_COLUMNS, JOB_COLUMNS
@@ -89,7 +90,7 @@ def _holder_target(part: PartitionView, row: tuple[str, str, t.Lock]) -> str | N
 
 def _held_since(part: PartitionView, row: tuple[str, str, t.Lock]) -> str | None:
     holder = part.view.get(t.INVOCATIONS, b"", t.sortable_id(row[2].holder))
-    return None if holder is None else time_text(holder.status_ms)
+    return None if holder is None else time_text(locked_since_ms(row[2], holder, part.view))
 
 
 ROWS: dict[str, SqlTable] = {

@@ -5,6 +5,7 @@ import { performOnMatching } from "./bulk.js";
 import { count, number } from "./format.js";
 import { actionButton } from "./forms.js";
 import { holdersOf, toQueue } from "./limits.js";
+import { outage } from "./outage.js";
 import { ago, icon, link, quiet, toObject, toReference, UNFINISHED_FILTER, url } from "./parts.js";
 import { actionLabel } from "./steering.js";
 
@@ -44,10 +45,11 @@ const reasonOf = text => text && h("code", { title: text }, text);
 export function problems({ troubles, cluster, stoppedLimits, backup, vacant }, load) {
 	const isPause = one => one.kind === "cluster_paused";
 	const findings = (cluster?.findings ?? []).filter(({ severity, message }) => severity !== "note" && !message.startsWith("the backup is failing")); // It has its own item.
+	const lost = outage(cluster, button("cluster", "Cluster")); // The findings would repeat it.
 	const unreported = (vacant ?? []).filter(({ deployment }) => !troubles.some(one => one.deployment_id === deployment.id));
 	return [
 		...troubles.filter(isPause).map(clusterPause),
-		...findings.map(({ message }) => item(message, ALARM, message, null, button("cluster", "Cluster"))),
+		...(lost ? [lost] : findings.map(({ message }) => item(message, ALARM, message, null, button("cluster", "Cluster")))),
 		...(backup?.problem ? [item("backup", ALARM, h("b", "The backup is failing"), reasonOf(backup.problem), button("backup", "Backup"))] : []),
 		...troubles.filter(one => !isPause(one)).map(one => trouble(one, load)),
 		...unreported.map(vacantVersion),

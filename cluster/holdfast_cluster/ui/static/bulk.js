@@ -16,7 +16,7 @@ const FOLLOW_INTERVAL_MS = 500;
 const RECOUNT_INTERVAL_MS = 3000;
 const REPEATABLE = ["status", "attribute", "where"];
 /** The actions that are meant to leave nothing running, and that a job can repeat. */
-const STOPPING = ["kill", "cancel", "pause"];
+export const STOPPING = ["kill", "cancel", "pause"];
 const RATES = [["", "As fast as possible"], ...["1000/s", "100/s", "10/s", "1/s", "10/m"].map(rate => [rate, `At most ${rate}`])];
 /** What an action selects if the filter has no status, where that is less than it allows. The command line does the same. */
 const DEFAULT_STATUSES = { resume: ["paused"], reset: ["failed"], "restart-as-new": ["failed"] };

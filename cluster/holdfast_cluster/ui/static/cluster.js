@@ -100,9 +100,9 @@ export default function cluster({ load }) {
 									),
 									partitions.map(one => cell(one, node)),
 									h("td.n", String(node.leads)),
-									h("td.n", String(node.keeps)),
+									h("td.n", !leaderless ? String(node.keeps) : node.keeps ? `at least ${node.keeps}` : quiet("unknown")),
 									h("td.n", h("code.quiet", node.http_address)),
-									h("td.n", nodeActions(node))
+									h("td.n", !leaderless && nodeActions(node)) // A node that is down may have the replicas that an election needs.
 								)
 							)
 						)
@@ -124,9 +124,7 @@ export default function cluster({ load }) {
 							String(one.partition),
 							String(one.partition),
 							one.leader || h("span.bad", "none"),
-							String(one.term),
-							number(Number(one.last_index)),
-							String(one.running_invocations),
+							...[one.term, one.last_index, one.running_invocations].map(figure => (one.leader ? number(Number(figure)) : quiet("unknown"))),
 							one.going_on,
 							one.leader && partitionActions(one, nodes)
 						])
@@ -140,6 +138,7 @@ export default function cluster({ load }) {
 const mark = (kind, text = "") => h("span", { class: `mark ${kind}`, "aria-hidden": "true" }, text || (kind === "silent" ? icon("failed") : ""));
 
 function cell(partition, node) {
+	if (!partition.leader && !partition.replicas.length) return h("td", { title: "Unknown: only a leader reports the replicas" }, quiet("?"));
 	const replica = partition.replicas.find(one => one.node === node.name),
 		lag = Number(replica?.lag ?? 0);
 	const kind = !replica ? "none" : !replica.alive || !node.alive ? "silent" : partition.leader === node.name ? "leads" : lag > 0 ? "behind" : "follows";

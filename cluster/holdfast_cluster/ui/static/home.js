@@ -1,11 +1,10 @@
 // The home page: problems that need an operator, unfinished work, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { button, lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
+import { lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
 import { chart } from "./chart.js";
 import { clock, duration, number } from "./format.js";
 import { warning } from "./forms.js";
-import { outage } from "./outage.js";
 import { choice, copy, empty, grid, head, icon, link, quiet, richText, url } from "./parts.js";
 import { loadWorkload, waitingWork, workloadSections } from "./workload.js";
 
@@ -54,11 +53,10 @@ export default function home({ draw, load }) {
 			return { history, found, held, deployments };
 		},
 		view(data) {
-			const lost = outage(data.found.cluster, button("cluster", "Cluster"));
-			// The cluster's findings would repeat the outage, and a stopped limit the pause of its service.
+			// A stopped limit would repeat the pause of its service.
 			const stoppedLimits = data.found.stoppedLimits?.filter(({ name }) => !workload.paused?.includes(name));
-			const found = { ...data.found, stoppedLimits, cluster: lost ? null : data.found.cluster };
-			const todo = [lost, ...problems(found, load), ...waitingWork(workload, load), ...data.held.map(longQueue)].filter(Boolean);
+			const found = { ...data.found, stoppedLimits };
+			const todo = [...problems(found, load), ...waitingWork(workload, load), ...data.held.map(longQueue)];
 			if (data.deployments?.length === 0 && !todo.length) return first();
 			return [
 				head("Home"),

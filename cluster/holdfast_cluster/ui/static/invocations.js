@@ -2,10 +2,11 @@
 // pointer.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { DIRECT_MAX, performAsJob, performOnAll, statusesFor } from "./bulk.js";
+import { DIRECT_MAX, performAsJob, performOnAll, statusesFor, STOPPING } from "./bulk.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
 import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateOf } from "./parts.js";
+import { questionTexts } from "./question-texts.js";
 import { ACTIONS, actionLabel, perform } from "./steering.js";
 
 const PAGE = 100;
@@ -38,6 +39,7 @@ export default function invocations({ draw, load, go }) {
 		counted = NO_COUNTS,
 		busy,
 		typing;
+	const questions = questionTexts(draw);
 	const filter = () => new URLSearchParams(location.search);
 	const wanted = () =>
 		filter()
@@ -123,6 +125,7 @@ export default function invocations({ draw, load, go }) {
 		counted = NO_COUNTS;
 		reset();
 	}
+	const startAtNewest = () => ([anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]); // the node's clock may be ahead
 	const unselect = () => (chosen.clear(), (isAllChosen = false));
 	const reset = () => (([anchor, at] = [null, -1]), unselect(), load());
 
@@ -130,6 +133,8 @@ export default function invocations({ draw, load, go }) {
 		if (!document.querySelector(".rows")) return;
 		measure(all);
 		draw();
+		const [from, to] = visible();
+		questions.load(Array.from({ length: to - from }, (_, n) => rowAt(from + n)).filter(Boolean));
 		if (!busy && missingPages(pages).size)
 			busy = fetchPages(pages) // Pages that are scrolled past during a fetch are skipped.
 				.then(onscroll, error => toast(error.message))
@@ -163,6 +168,7 @@ export default function invocations({ draw, load, go }) {
 			return toast("A row can't be left out of all matching invocations. Narrow the filter, or clear the selection.");
 		}
 		chosen.has(row.id) ? chosen.delete(row.id) : chosen.set(row.id, row);
+		wholeChoice = 0;
 		draw();
 	}
 	function visible() {
@@ -177,21 +183,23 @@ export default function invocations({ draw, load, go }) {
 		left: () => listening.abort(),
 		async load() {
 			const renew = !anchor || (live && !hover && !chosen.size && !isAllChosen && at < 0 && scrollY < 40);
-			if (renew) [anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]; // the node's clock may be ahead
+			if (renew) startAtNewest();
 			const fetched = new Map();
 			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, COUNT_WAIT_MS))]), fetchPages(fetched)]);
+			const isOutrun = !renew && live && fetched.get(0)?.length === 0 && !fetched.get(0).missing;
+			if (isOutrun) await fetchSuccessors(fetched);
 			const counts = {},
 				states = wanted();
 			const names = row => [row.status, { success: "succeeded", failure: "failed" }[row.completion_result]].filter(Boolean);
 			const sum = rows => rows.reduce((all, row) => all + (states.length && !names(row).some(name => states.includes(name)) ? 0 : row.n), 0);
 			for (const row of counted.rows) for (const name of names(row)) counts[name] = (counts[name] ?? 0) + row.n;
-			[fresh, pages] = [sum(counted.fresh), fetched];
+			[fresh, pages] = [isOutrun ? 0 : sum(counted.fresh), fetched];
 			measure(sum(counted.rows) - fresh);
-			if (renew && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
+			if ((renew || isOutrun) && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
 			onscroll(); // The user may have scrolled during the request.
-			return { counts };
+			return { counts, missing: [...fetched.values(), counted.rows].find(rows => rows.missing)?.missing };
 		},
-		view({ counts }) {
+		view({ counts, missing }) {
 			const asked = filter(),
 				states = wanted();
 			const flip = name => set("status", (states.includes(name) ? states.filter(one => one !== name) : [...states, name]).join(","));
@@ -199,7 +207,7 @@ export default function invocations({ draw, load, go }) {
 			return [
 				head(
 					"Invocations",
-					quiet(number(all)),
+					quiet(!missing ? number(all) : all > 0 && `at least ${number(all)}`),
 					fresh > 0 && h("button", { onclick: () => (scrollTo(0, 0), reset()) }, `${number(fresh)} new`),
 					h("span.grow"),
 					h("input", {
@@ -226,19 +234,34 @@ export default function invocations({ draw, load, go }) {
 					[...asked].map(([name, value]) => !WITH_CONTROLS.includes(name) && h("button", { onclick: () => set(name, "") }, `${name} `, h("code", value), icon("failed"))),
 					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), reset()) }, "Clear")
 				),
-				incomplete(counted.rows),
-				total
-					? table()
-					: empty(
-							narrowed ? "No matching invocations" : "No invocations yet",
-							narrowed
-								? "Completed invocations are retained for a day, unless their handler sets another retention."
-								: ["Call a handler from ", link("services", {}, "its page"), richText(" or with `holdfast call`.")]
-						),
+				incomplete({ missing }),
+				total ? table() : !missing && noRows(narrowed),
 				isAllChosen ? bulkOfAll(counts) : chosen.size > 0 && bulk()
 			];
 		}
 	};
+
+	/** Fetches the newest rows once none of those listed matches any more. "Select all" carries over to them. */
+	async function fetchSuccessors(into) {
+		startAtNewest();
+		into.clear();
+		await fetchPages(into);
+		if (!into.get(0)?.length || !chosen.size || chosen.size !== wholeChoice) return;
+		chosen.clear();
+		isAllChosen = true;
+	}
+
+	function noRows(narrowed) {
+		if (fresh) return empty("Only newer invocations match", h("button", { onclick: reset }, "Show them"));
+		if (narrowed) return empty("No matching invocations", "Completed invocations are retained for a day, unless their handler sets another retention.");
+		return empty("No invocations yet", "Call a handler from ", link("services", {}, "its page"), richText(" or with `holdfast call`."));
+	}
+
+	function waitOf(row) {
+		const question = questions.of(row);
+		if (question) return h("span", { title: question }, question);
+		return quiet(row.waiting_for && !row.completed_at && row.status !== "running" && ["waits for ", richText(row.waiting_for, false)]);
+	}
 
 	function table() {
 		const [from, to] = visible(),
@@ -291,18 +314,17 @@ export default function invocations({ draw, load, go }) {
 				"td.c-info",
 				row.cancelled_at && !row.completed_at && h("span.bad", "goes on ", ago(row.cancelled_at), " after it was cancelled; "),
 				name === "backing-off" && row.next_retry_at && quiet("next ", until(row.next_retry_at), " after "),
-				failure && name !== "suspended" && name !== "running"
-					? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure)
-					: quiet(row.waiting_for && !row.completed_at && name !== "running" && ["waits for ", richText(row.waiting_for, false)])
+				failure && name !== "suspended" && name !== "running" ? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure) : waitOf(row)
 			)
 		);
 	}
 
 	async function everything(event) {
 		const asked = String(filter()),
-			rows = event.target.checked ? await newest(DIRECT_MAX + 1) : [];
+			{ checked } = event.target, // A refresh may change the box during the request.
+			rows = checked ? await newest(DIRECT_MAX + 1) : [];
 		if (asked !== String(filter())) return void (event.target.checked = false); // The rows belong to the previous filter.
-		isAllChosen = rows.length > DIRECT_MAX || (event.target.checked && !rows.length); // Newer ones may have replaced all that were listed.
+		isAllChosen = rows.length > DIRECT_MAX || (checked && !rows.length); // Newer ones may have replaced all that were listed.
 		chosen = new Map(isAllChosen ? [] : rows.map(row => [row.id, row]));
 		wholeChoice = chosen.size;
 		draw();
@@ -312,7 +334,8 @@ export default function invocations({ draw, load, go }) {
 	function bulkOfAll(counts) {
 		const button = verb => {
 			const statuses = statusesFor(verb, wanted());
-			return statuses.some(name => counts[name]) && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, parametersFor(verb)).then(job => job && reset()));
+			const applies = statuses.some(name => counts[name] || STOPPING.includes(verb)); // A count can miss short-lived invocations.
+			return applies && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, parametersFor(verb)).then(job => job && reset()));
 		};
 		return h(
 			"div.bulk",
@@ -332,7 +355,7 @@ export default function invocations({ draw, load, go }) {
 			"div.bulk",
 			{ role: "toolbar", label: "Selected", key: "bulk" },
 			h("strong", count(rows.length, "selected", "selected")),
-			fits.map(([verb]) => actionButton("operate", actionLabel(verb, rows.length), () => act(verb).then(done => done && (chosen.clear(), load())))),
+			fits.map(([verb]) => actionButton("operate", actionLabel(verb, rows.length), () => act(verb).then(done => done && (unselect(), load())))),
 			h("button.plainly", { onclick: () => (chosen.clear(), draw()) }, "Clear")
 		);
 	}

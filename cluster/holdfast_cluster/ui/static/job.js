@@ -66,12 +66,7 @@ export default function job({ parts: [id], load }) {
 			return { found, listed, remaining: found.state === "completed" && (await stillMatching(found)) };
 		},
 		view: ({ found, listed, remaining }) => [
-			head(
-				`${actionName(found)} job`,
-				copy(found.id),
-				h("span.grow"),
-				canCancel(found) && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))
-			),
+			head(`${actionName(found)} job`, copy(found.id), h("span.grow"), canCancel(found) && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))),
 			jobProgress(found),
 			remaining && h("div", remaining),
 			facts([

@@ -102,7 +102,11 @@ export default function limits({ load }) {
 					button("Add a rule…", () => editRule(), { class: "primary" })
 				),
 				incomplete({ missing }),
-				!rules.length && !used.length && !declared.length && empty("There are no limits", "Declare one in code: ", h("code", '@service.handler(limit=20, rate="300/m")')),
+				!missing &&
+					!rules.length &&
+					!used.length &&
+					!declared.length &&
+					empty("There are no limits", "Declare one in code: ", h("code", '@service.handler(limit=20, rate="300/m")')),
 				rules.length > 0 && part("Rules", grid(["Pattern", "#Concurrency", "#Rate", "#Running", "#Waiting", "#"], rules.map(ruleRow))),
 				used.length > 0 &&
 					part(

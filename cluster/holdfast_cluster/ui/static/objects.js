@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, empty, filters, grid, head, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, toInvocation, toObject, until, url } from "./parts.js";
+import { ago, empty, filters, grid, head, hiddenPayloads, icon, incomplete, link, may, part, quiet, seesPayloads, toInvocation, toObject, until, url } from "./parts.js";
 import { changeValues, clearAll, clearList, editText } from "./state-actions.js";
 
 const SHOWN = 200;
@@ -39,9 +39,9 @@ function all({ go, load }) {
 				const name = toObject(row.service_name, row.service_key, row.scope);
 				found.set(name, { ...found.get(name), ...row });
 			}
-			return [...found];
+			return { found: [...found], missing: held.missing || keys.missing || lists.missing };
 		},
-		view: found => [
+		view: ({ found, missing }) => [
 			head("Objects", quiet("state and locks, by key")),
 			filters(
 				h("input", {
@@ -53,6 +53,7 @@ function all({ go, load }) {
 				})
 			),
 			!seesPayloads() && hiddenPayloads("Only locked keys are listed, because state is"),
+			incomplete({ missing }),
 			found.length
 				? grid(
 						["Object", "State", "Lock holder", "#Waiting"],
@@ -68,7 +69,7 @@ function all({ go, load }) {
 								row.waiting ? h("b", number(row.waiting)) : quiet("0")
 							])
 					)
-				: empty(wanted() ? "No matching keys" : "No object has state yet", "A key appears here once it has state or is locked."),
+				: !missing && empty(wanted() ? "No matching keys" : "No object has state yet", "A key appears here once it has state or is locked."),
 			found.length > SHOWN && h("p.quiet", `These are the first ${SHOWN}. Type a part of the key to see others.`)
 		]
 	};

@@ -67,6 +67,9 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 		const isRetried = failedLast && !awaitsRetry && !row.completed_at && events.some(event => event.message && Date.parse(event.at) >= at(entry));
 		const of = known?.get(callee),
 			called = kind.includes("Call") ? (of?.target ?? entry.detail.split(" ")[0]) : null;
+		// The result is in a part of the journal that is not loaded. A callee's row still tells when the call ended.
+		const isResultUnloaded = !result && entry.completed && entry.completion_id > 0 && !INSTANT_COMMAND.test(kind) && journal.length < size;
+		const calleeEnd = isResultUnloaded && of?.completed_at ? Math.max(at(entry), Date.parse(of.completed_at)) : null;
 		const lane = {
 			key: `${row.id} ${entry.index}`,
 			index: entry.index,
@@ -89,7 +92,8 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 									? entry.detail.split(/(?<=['"]\])[ ,]/)[0]
 									: "")),
 			start: at(entry),
-			end: result ? at(result) : INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null,
+			end: result ? at(result) : (calleeEnd ?? (INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null)),
+			isEndUnknown: isResultUnloaded && !calleeEnd,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output|Event/.test(kind) ? entry.detail : "",
 			result: result?.detail,
 			failed: entry.failed || awaitsRetry || isRetried || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
@@ -196,6 +200,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 				lane.next > now && h("span.fail.next", { title: "next attempt", style: { left: percent(lane.next) } }, icon("backing-off"))
 			);
 		}
+		if (lane.isEndUnknown) return h("span.track", h("span.span.after", { style: { left: "0" } }, "ended; its result is not loaded"));
 		const moment = lane.end === lane.start,
 			span = moment ? "" : duration((lane.end ?? now) - lane.start),
 			where = to < 0.82 ? "after" : from > 0.2 ? "before" : "inside";

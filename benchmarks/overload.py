@@ -32,7 +32,7 @@ from benchmarks.harness.report import Row, show_rows
 from benchmarks.harness.workloads import WORKLOADS, Running, http_requests, measure
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
-from holdfast_cluster.metrics.catalog import INVOCATIONS_COMPLETED
+from holdfast_cluster.core.metrics.catalog import INVOCATIONS_COMPLETED
 
 TICK_SECONDS = 0.005
 PIPELINED = 16

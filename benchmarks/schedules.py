@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.process_usage import private_mib
 from benchmarks.harness.report import Row
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.server import GC_THRESHOLDS
 from holdfast_partition_processor.catalog.schedule_options import read_schedule

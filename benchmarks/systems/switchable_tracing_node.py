@@ -13,8 +13,8 @@ from types import FrameType
 from typing import Any
 
 from holdfast_cluster.cli.main import main
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.ingress.spans import IngressTracing
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.ingress.spans import IngressTracing
 from holdfast_cluster.node import server
 from holdfast_cluster.node.node import Node
 

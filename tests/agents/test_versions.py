@@ -64,7 +64,7 @@ def test_a_release_that_has_changed_a_private_name_is_refused(monkeypatch, adapt
 
 
 def test_the_gateway_checks_its_package_before_it_starts(monkeypatch):
-    importlib.import_module("holdfast_cluster.mcp.stdio")
+    importlib.import_module("holdfast_cluster.programs.mcp.stdio")
     monkeypatch.setattr(frameworks.metadata, "version", lambda _: "99.0")
     with pytest.warns(UntestedReleaseWarning):
         assert "above zero" in CliRunner().invoke(cli, ["mcp", "--wait", "0s"]).stderr

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import yaml
 
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.loading import load
-from holdfast_cluster.config.rules import parse_members
-from holdfast_cluster.metrics.catalog import METRICS, Kind
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.config.rules import parse_members
+from holdfast_cluster.core.metrics.catalog import METRICS, Kind
 from tests.repository.sources import ROOT
 from tests.repository.test_metrics import process_metrics
 

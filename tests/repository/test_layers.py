@@ -20,11 +20,13 @@ MAY_IMPORT = {
 FOLDERS = {
     "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
-    "holdfast_cluster": (
-        "http routing coordination config security ui metrics public_log placement backup recovery sources mcp "
-        "tracing ingress admin sql rest workers node cli"
+    "holdfast_cluster": "core administration node programs cli",
+    "holdfast_cluster.core": (
+        "http routing coordination config security metrics public_log placement backup recovery tracing ingress"
     ),
-    "holdfast": "_values _handler _client _process _worker _http _log agents django testing",
+    "holdfast_cluster.administration": ("ui admin sql rest workers"),
+    "holdfast_cluster.programs": ("sources mcp"),
+    "holdfast": "_values _handler _client _process _worker _serving _http _log agents django testing",
 }
 
 # Folders that use no clock, socket, file, thread or random source.
@@ -36,7 +38,7 @@ PURE = {
     "holdfast_partition_processor.machine",
 }
 
-CLIENTS = ("holdfast_cluster.sources", "holdfast_cluster.mcp")
+CLIENTS = "holdfast_cluster.programs"
 """The programs that run next to the nodes. In the cluster package, only they and their commands may import the SDK."""
 
 TESTING = "holdfast.testing"
@@ -88,16 +90,15 @@ def test_only_the_client_programs_import_the_sdk():
 @pytest.mark.parametrize("package", FOLDERS)
 def test_a_folder_imports_only_those_below_it(package):
     order = FOLDERS[package].split()
-    known = {module.title: module for module in modules()}
-    mine = [module for module in known.values() if module.package == package and folder(module)]
-    assert {folder(module) for module in mine} == set(order), "FOLDERS must list every folder"
+    root = PACKAGES[top(package)].joinpath(*package.split(".")[1:])
+    mine = [module for module in modules() if root in module.path.parent.parents]
+    folders = {module.title: module.path.relative_to(root).parts[0] for module in mine}
+    assert set(folders.values()) == set(order), "FOLDERS must list every folder"
     upward = [
         f"{module.title} imports {name}"
         for module in mine
-        for name in imports(module.path) & set(known)
-        if known[name].package == package
-        and folder(known[name])
-        and order.index(folder(known[name])) > order.index(folder(module))
+        for name in imports(module.path) & set(folders)
+        if order.index(folders[name]) > order.index(folders[module.title])
     ]
     assert not upward
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import re
 
-from holdfast_cluster.metrics.catalog import METRICS, SOURCE_METRICS
-from holdfast_cluster.metrics.metrics import page
+from holdfast_cluster.core.metrics.catalog import METRICS, SOURCE_METRICS
+from holdfast_cluster.core.metrics.metrics import page
 from tests.repository.sources import ROOT
 
 DOCUMENT = ROOT / "docs" / "metrics.md"

@@ -8,9 +8,9 @@ import pytest
 
 from holdfast import handler
 from holdfast._values import wire
-from holdfast_cluster.config.config import IngressConfig
-from holdfast_cluster.config.loading import describe
-from holdfast_cluster.ingress import ingestion
+from holdfast_cluster.core.config.config import IngressConfig
+from holdfast_cluster.core.config.loading import describe
+from holdfast_cluster.core.ingress import ingestion
 from holdfast_partition_processor.catalog import catalog
 from holdfast_partition_processor.model import frame_body
 from holdfast_proto.framing import FRAME_BYTES_MAX

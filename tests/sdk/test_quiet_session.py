@@ -8,7 +8,8 @@ from collections.abc import Callable
 import grpc.aio
 import pytest
 
-from holdfast import Context, Endpoint, Service, _servicer
+from holdfast import Context, Endpoint, Service
+from holdfast._serving import servicer
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2_grpc import EndpointStub
@@ -64,8 +65,8 @@ async def test_idle_session_tolerates_keepalive_pings() -> None:
 @pytest.mark.slow
 async def test_attempts_end_when_the_node_vanishes_silently(monkeypatch: pytest.MonkeyPatch) -> None:
     """The connection stays open but carries nothing, so only the keepalive can detect the loss."""
-    monkeypatch.setattr(_servicer, "KEEPALIVE_SECONDS", 0.5)
-    monkeypatch.setattr(_servicer, "KEEPALIVE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(servicer, "KEEPALIVE_SECONDS", 0.5)
+    monkeypatch.setattr(servicer, "KEEPALIVE_TIMEOUT_SECONDS", 0.5)
     served = Endpoint([quiet])
     async with served.running("127.0.0.1:0") as port:
         proxy = await asyncio.to_thread(Proxy, port)

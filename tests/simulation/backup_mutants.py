@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tests.simulation.mutant import Backups, Tests, mutant
 
-BACKUP = "holdfast_cluster.backup"
+BACKUP = "holdfast_cluster.core.backup"
 CUT = "holdfast_partition_processor.machine.cut"
 
 ACKNOWLEDGES_A_GAP = mutant(

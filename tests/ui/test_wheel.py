@@ -15,12 +15,17 @@ def test_the_wheel_contains_the_static_files(tmp_path: Path) -> None:
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True, timeout=60)
     (wheel,) = tmp_path.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
-    program = "from holdfast_cluster.ui.pages import DIRECTORY as d; print(d, *(file.name for file in d.iterdir()))"
+    program = (
+        "from holdfast_cluster.administration.ui.pages import DIRECTORY as d; "
+        "print(d, *(file.name for file in d.iterdir()))"
+    )
     outside = {"cwd": tmp_path, "env": {"PYTHONPATH": str(tmp_path / "installed")}}
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split()
-    assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "ui" / "static")
+    assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "administration" / "ui" / "static")
     assert {"index.html", "app.js", "style.css"} <= set(output)
-    program = "from holdfast_cluster.ui import manual; print(manual.DIRECTORY, manual.encoded_page('web-ui'))"
+    program = (
+        "from holdfast_cluster.administration.ui import manual; print(manual.DIRECTORY, manual.encoded_page('web-ui'))"
+    )
     directory, page = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split(
         " ", 1
     )

@@ -13,17 +13,17 @@ from pathlib import Path
 
 import msgspec
 
-from holdfast_cluster.config.config import Config, NodeConfig
-from holdfast_cluster.config.rules import parse_members
-from holdfast_cluster.coordination.changes import Announce, Found
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import Addresses, NodeState, format_location
+from holdfast_cluster.core.config.config import Config, NodeConfig
+from holdfast_cluster.core.config.rules import parse_members
+from holdfast_cluster.core.coordination.changes import Announce, Found
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import Addresses, NodeState, format_location
+from holdfast_cluster.core.routing.catalog_cache import CatalogCache
+from holdfast_cluster.core.routing.links import Links
+from holdfast_cluster.core.routing.remote_node import RemoteNodes
+from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.node.processes.layout import ProcessLayout
 from holdfast_cluster.node.start_failure import cannot_listen
-from holdfast_cluster.routing.catalog_cache import CatalogCache
-from holdfast_cluster.routing.links import Links
-from holdfast_cluster.routing.remote_node import RemoteNodes
-from holdfast_cluster.routing.router import Router
 from holdfast_log.network.hello import Hello
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_network import NetworkTransport

@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast_cluster.admin.audit import AuditLog
-from holdfast_cluster.security.caller import ANONYMOUS, CLI_AGENT
-from holdfast_cluster.security.guards import grpc_caller
+from holdfast_cluster.administration.admin.audit import AuditLog
+from holdfast_cluster.core.security.caller import ANONYMOUS, CLI_AGENT
+from holdfast_cluster.core.security.guards import grpc_caller
 
 INGRESS_TRAFFIC = frozenset(
     {

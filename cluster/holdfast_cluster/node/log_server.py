@@ -6,23 +6,23 @@ import asyncio
 import logging
 from pathlib import Path
 
-from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.http.server import HttpServer
-from holdfast_cluster.metrics.catalog import Reading
+from holdfast_cluster.administration.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.administration.admin.listener import NO_LEADER, PROBES, AdminHttp, role
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.metrics.catalog import Reading
+from holdfast_cluster.core.public_log.grpc_api import LogServicer
+from holdfast_cluster.core.public_log.public_logs import PublicLogs, public_log_options
+from holdfast_cluster.core.routing.remote_node import RemoteNodes
+from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.security import open_security
 from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
 from holdfast_cluster.node.grpc_server import GrpcServer, log_service
 from holdfast_cluster.node.metrics_readings import read_log_server
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.node.write_problems import WriteProblems
-from holdfast_cluster.public_log.grpc_api import LogServicer
-from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
-from holdfast_cluster.routing.remote_node import RemoteNodes
-from holdfast_cluster.routing.router import Router
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.security import open_security
 from holdfast_log.node.log_node import LogNode
 from holdfast_proto.text import format_address
 

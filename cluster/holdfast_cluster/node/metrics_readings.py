@@ -12,22 +12,22 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast_cluster.admin.deployments.queues import local_queues, version_of
-from holdfast_cluster.admin.listener import NodeStatus
-from holdfast_cluster.backup.archiver import Archiver
-from holdfast_cluster.backup.node_backup import NodeBackup
-from holdfast_cluster.backup.recorder import Recorder
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import NodeState
-from holdfast_cluster.http.server import HttpServer
-from holdfast_cluster.ingress.ingress import Ingress
-from holdfast_cluster.metrics import catalog as m
-from holdfast_cluster.metrics.attention import Attention
-from holdfast_cluster.metrics.catalog import Metric, Reading
-from holdfast_cluster.public_log.public_logs import PublicLogs
-from holdfast_cluster.routing.admission import Admission
-from holdfast_cluster.routing.router import Router
-from holdfast_cluster.security.tokens import Refusal
+from holdfast_cluster.administration.admin.deployments.queues import local_queues, version_of
+from holdfast_cluster.administration.admin.listener import NodeStatus
+from holdfast_cluster.core.backup.archiver import Archiver
+from holdfast_cluster.core.backup.node_backup import NodeBackup
+from holdfast_cluster.core.backup.recorder import Recorder
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import NodeState
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.ingress.ingress import Ingress
+from holdfast_cluster.core.metrics import catalog as m
+from holdfast_cluster.core.metrics.attention import Attention
+from holdfast_cluster.core.metrics.catalog import Metric, Reading
+from holdfast_cluster.core.public_log.public_logs import PublicLogs
+from holdfast_cluster.core.routing.admission import Admission
+from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.security.tokens import Refusal
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
 from holdfast_log.runtime.latency import LatencyCounts
@@ -44,7 +44,7 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto.version import VERSION
 
 if TYPE_CHECKING:
-    from holdfast_cluster.tracing.exporter import Exporter
+    from holdfast_cluster.core.tracing.exporter import Exporter
 
 
 HANDLERS_MAX = 200

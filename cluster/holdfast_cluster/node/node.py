@@ -27,36 +27,53 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast_cluster.admin.access.session_sharing import SHARE_SESSIONS, SessionSharing
-from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
-from holdfast_cluster.admin.audit_tokens import TokenAudit
-from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
-from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
-from holdfast_cluster.admin.cluster.membership import ClusterAdmin
-from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
-from holdfast_cluster.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
-from holdfast_cluster.admin.deployments.workers import list_workers
-from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
-from holdfast_cluster.admin.node_methods import Handlers
-from holdfast_cluster.admin.node_requests import NodeRequests
-from holdfast_cluster.admin.servicer import AdminServicer
-from holdfast_cluster.backup.node_backup import NodeBackup
-from holdfast_cluster.config.config import GRPC_PORT, Config
-from holdfast_cluster.config.origins import parse_origins
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import NodeState
-from holdfast_cluster.http.message import HttpLimits
-from holdfast_cluster.http.server import HttpServer
-from holdfast_cluster.ingress.browsers import AllowedOrigins, SignedStreams
-from holdfast_cluster.ingress.grpc_api import GrpcIngress
-from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.ingress.spans import open_traces
-from holdfast_cluster.ingress.stream_urls import Signer, StreamUrls
-from holdfast_cluster.metrics.attention import Attention
-from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.metrics.history import History
+from holdfast_cluster.administration.admin.access.session_sharing import SHARE_SESSIONS, SessionSharing
+from holdfast_cluster.administration.admin.access.signing_key import SIGNING_KEY, SigningKey
+from holdfast_cluster.administration.admin.audit_tokens import TokenAudit
+from holdfast_cluster.administration.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
+from holdfast_cluster.administration.admin.cluster.maintenance import ReplicaMaintenance
+from holdfast_cluster.administration.admin.cluster.membership import ClusterAdmin
+from holdfast_cluster.administration.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.administration.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
+from holdfast_cluster.administration.admin.deployments.workers import list_workers
+from holdfast_cluster.administration.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.administration.admin.listener import PROBES, AdminHttp, role
+from holdfast_cluster.administration.admin.node_methods import Handlers
+from holdfast_cluster.administration.admin.node_requests import NodeRequests
+from holdfast_cluster.administration.admin.servicer import AdminServicer
+from holdfast_cluster.administration.rest.dispatch import Rest
+from holdfast_cluster.administration.sql.query import Queries
+from holdfast_cluster.administration.ui.pages import Pages
+from holdfast_cluster.administration.ui.sign_in import SignIn
+from holdfast_cluster.administration.workers.grpc_api import WorkersServicer
+from holdfast_cluster.administration.workers.relay import Relay
+from holdfast_cluster.core.backup.node_backup import NodeBackup
+from holdfast_cluster.core.config.config import GRPC_PORT, Config
+from holdfast_cluster.core.config.origins import parse_origins
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import NodeState
+from holdfast_cluster.core.http.message import HttpLimits
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.ingress.browsers import AllowedOrigins, SignedStreams
+from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
+from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.ingress.spans import open_traces
+from holdfast_cluster.core.ingress.stream_urls import Signer, StreamUrls
+from holdfast_cluster.core.metrics.attention import Attention
+from holdfast_cluster.core.metrics.catalog import Reading
+from holdfast_cluster.core.metrics.history import History
+from holdfast_cluster.core.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
+from holdfast_cluster.core.public_log.grpc_api import LogServicer
+from holdfast_cluster.core.public_log.public_logs import PublicLogs, public_log_options
+from holdfast_cluster.core.routing.admission import Admission, AdmissionOptions
+from holdfast_cluster.core.routing.catalog_cache import CatalogCache
+from holdfast_cluster.core.routing.remote_node import RemoteNodes
+from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.security import open_security
+from holdfast_cluster.core.security.sessions import Sessions
 from holdfast_cluster.node.fabric import Fabric, coordinate, history_of, open_fabric, open_log
 from holdfast_cluster.node.format_upgrade import FormatUpgrade
 from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service, workers_service
@@ -67,23 +84,6 @@ from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_cluster.node.ui_audit import AuditedIngress
 from holdfast_cluster.node.write_problems import WriteProblems
-from holdfast_cluster.placement.reconciler import PartitionHost, Reconciler, ReconcilerOptions, leader_of_log
-from holdfast_cluster.public_log.grpc_api import LogServicer
-from holdfast_cluster.public_log.public_logs import PublicLogs, public_log_options
-from holdfast_cluster.rest.dispatch import Rest
-from holdfast_cluster.routing.admission import Admission, AdmissionOptions
-from holdfast_cluster.routing.catalog_cache import CatalogCache
-from holdfast_cluster.routing.remote_node import RemoteNodes
-from holdfast_cluster.routing.router import Router
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.security import open_security
-from holdfast_cluster.security.sessions import Sessions
-from holdfast_cluster.sql.query import Queries
-from holdfast_cluster.ui.pages import Pages
-from holdfast_cluster.ui.sign_in import SignIn
-from holdfast_cluster.workers.grpc_api import WorkersServicer
-from holdfast_cluster.workers.relay import Relay
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import server_of
@@ -117,7 +117,7 @@ from holdfast_proto.session import Limits
 from holdfast_proto.text import format_address
 
 if TYPE_CHECKING:
-    from holdfast_cluster.tracing.exporter import Exporter
+    from holdfast_cluster.core.tracing.exporter import Exporter
 
 logger = logging.getLogger(__name__)
 

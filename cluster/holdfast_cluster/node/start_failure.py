@@ -6,8 +6,8 @@ import errno
 import os
 import socket
 
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.security.tokens import TokensError
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.security.tokens import TokensError
 from holdfast_log.runtime.tls import TlsError
 from holdfast_partition_processor.endpoints.http.request_identity import IdentityError
 from holdfast_proto.text import format_address

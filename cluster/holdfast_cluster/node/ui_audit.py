@@ -8,14 +8,14 @@ import re
 import grpc
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.audit import Audited, AuditLog
-from holdfast_cluster.http.message import ERROR_FROM_INGRESS, INTERNAL_ERROR, Request, Responder
-from holdfast_cluster.http.server_state import Handler
-from holdfast_cluster.ingress import routes
-from holdfast_cluster.ingress.ingress import Ingress
-from holdfast_cluster.routing.ingress_error import IngressError
-from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.security.guards import http_caller
+from holdfast_cluster.administration.admin.audit import Audited, AuditLog
+from holdfast_cluster.core.http.message import ERROR_FROM_INGRESS, INTERNAL_ERROR, Request, Responder
+from holdfast_cluster.core.http.server_state import Handler
+from holdfast_cluster.core.ingress import routes
+from holdfast_cluster.core.ingress.ingress import Ingress
+from holdfast_cluster.core.routing.ingress_error import IngressError
+from holdfast_cluster.core.security.caller import Caller
+from holdfast_cluster.core.security.guards import http_caller
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import qualify
 

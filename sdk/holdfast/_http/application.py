@@ -43,8 +43,8 @@ from holdfast._http.messages import (
     response_start,
 )
 from holdfast._process.options import concurrency_option, process_variables
-from holdfast._schedule_inputs import with_encoded_inputs, with_stored_inputs
 from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.schedule_inputs import with_encoded_inputs, with_stored_inputs
 from holdfast.codec import Codec
 from holdfast.discovery import check_services, handlers_of, manifest
 from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX

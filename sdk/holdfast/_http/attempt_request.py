@@ -26,8 +26,8 @@ from holdfast._http.http_attempt import HttpAttempt
 from holdfast._http.identity import UNAUTHORIZED
 from holdfast._http.leader_terms import LeaderTerms
 from holdfast._http.messages import REQUEST_SECONDS_MAX, Receive, Refused, Send, response_body, response_start
-from holdfast._session import CONGESTED_BYTES
-from holdfast._session_host import STEP_HEARTBEAT_SECONDS
+from holdfast._serving.session import CONGESTED_BYTES
+from holdfast._serving.session_host import STEP_HEARTBEAT_SECONDS
 from holdfast.codec import CodecFailed
 from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition

@@ -25,8 +25,8 @@ from holdfast._handler.steps.resources import OpenResources
 from holdfast._handler.steps.step import AWAITING_START, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
-from holdfast._schedule_inputs import with_encoded_inputs
-from holdfast._session import Handlers, Session
+from holdfast._serving.schedule_inputs import with_encoded_inputs
+from holdfast._serving.session import Handlers, Session
 from holdfast.codec import Codec
 from holdfast.discovery import check_services, handlers_of, manifest, sdk_name
 from holdfast.interceptor import Interceptor

@@ -17,11 +17,11 @@ import grpc.aio
 from holdfast._client.ingress import ingress_error
 from holdfast.testing._admin import EngineAdmin
 from holdfast.testing._clock import EngineClock
-from holdfast_cluster.admin.schedules.management import ScheduleAdmin
-from holdfast_cluster.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
-from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.routing.admin_error import AdminError, NotFound
-from holdfast_cluster.routing.router import Router
+from holdfast_cluster.administration.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.core.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.routing.admin_error import AdminError, NotFound
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.simulated_disk import SimulatedDisk

@@ -11,9 +11,9 @@ from pathlib import Path
 from uuid import uuid4
 
 from holdfast import Context, Endpoint, Service, TerminalError, Workflow, WorkflowContext
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.security.tokens import digest, make_token
 from holdfast_cluster.node.node import Node
-from holdfast_cluster.security.tokens import digest, make_token
 from holdfast_partition_processor.model import tables as t
 from tests.cluster.real_node import RealNode
 from tests.waiting import SECONDS_MAX, until

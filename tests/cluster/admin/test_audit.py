@@ -7,16 +7,16 @@ import logging
 import grpc
 import pytest
 
-from holdfast_cluster.admin import audit_table
-from holdfast_cluster.admin.audit import Audited, AuditLog
-from holdfast_cluster.admin.operations import Audit, operation
-from holdfast_cluster.admin.servicer import OPERATIONS
+from holdfast_cluster.administration.admin import audit_table
+from holdfast_cluster.administration.admin.audit import Audited, AuditLog
+from holdfast_cluster.administration.admin.operations import Audit, operation
+from holdfast_cluster.administration.admin.servicer import OPERATIONS
+from holdfast_cluster.administration.rest.dispatch import ROUTES
+from holdfast_cluster.core.routing.admin_error import Unavailable
+from holdfast_cluster.core.security import denials
+from holdfast_cluster.core.security.caller import Caller
+from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
-from holdfast_cluster.rest.dispatch import ROUTES
-from holdfast_cluster.routing.admin_error import Unavailable
-from holdfast_cluster.security import denials
-from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.security.permissions import Permission
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2, ingress_pb2_grpc
 from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id

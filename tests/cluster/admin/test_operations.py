@@ -9,15 +9,15 @@ from typing import get_type_hints
 import pytest
 from jsonschema import Draft202012Validator
 
-from holdfast_cluster.admin.operations import operation, operations_of
-from holdfast_cluster.admin.servicer import OPERATIONS
-from holdfast_cluster.admin.servicer import AdminServicer as Admin
-from holdfast_cluster.rest import openapi
-from holdfast_cluster.rest.generated import generated_route
-from holdfast_cluster.rest.routes import RestRequest, Routes, split_target
-from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
-from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.security.permissions import Permission
+from holdfast_cluster.administration.admin.operations import operation, operations_of
+from holdfast_cluster.administration.admin.servicer import OPERATIONS
+from holdfast_cluster.administration.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.administration.rest import openapi
+from holdfast_cluster.administration.rest.generated import generated_route
+from holdfast_cluster.administration.rest.routes import RestRequest, Routes, split_target
+from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
+from holdfast_cluster.core.security.caller import Caller
+from holdfast_cluster.core.security.permissions import Permission
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 

@@ -7,13 +7,13 @@ import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.administration.sql.columns import OWNER
+from holdfast_cluster.administration.sql.query import Queries
+from holdfast_cluster.administration.sql.scan.pages import Page, Scan
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.routing.admin_error import InvalidRequest
+from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.node.node import Node
-from holdfast_cluster.routing.admin_error import InvalidRequest
-from holdfast_cluster.routing.router import Router
-from holdfast_cluster.sql.columns import OWNER
-from holdfast_cluster.sql.query import Queries
-from holdfast_cluster.sql.scan.pages import Page, Scan
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
 from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.admin.invocations.view import locked_since_ms
-from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
-from holdfast_cluster.admin.servicer import AdminServicer
-from holdfast_cluster.admin.waits import blockages, inquiry
-from holdfast_cluster.admin.waits.cause_text import put_into_words
-from holdfast_cluster.metrics.problem_messages import describe_trouble
-from holdfast_cluster.routing.admin_error import InvalidRequest, NotFound
-from holdfast_cluster.routing.router import Router
-from holdfast_cluster.security.caller import ANYONE, Caller
+from holdfast_cluster.administration.admin.invocations.view import locked_since_ms
+from holdfast_cluster.administration.admin.leader_requests import EarlierRelease, NoLeader
+from holdfast_cluster.administration.admin.servicer import AdminServicer
+from holdfast_cluster.administration.admin.waits import blockages, inquiry
+from holdfast_cluster.administration.admin.waits.cause_text import put_into_words
+from holdfast_cluster.core.metrics.problem_messages import describe_trouble
+from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
+from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

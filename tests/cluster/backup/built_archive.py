@@ -6,7 +6,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from holdfast_cluster.backup.archive import Archive, ArchivedEntry, Chunk, Manifest, Snapshot, SnapshotId, open_store
+from holdfast_cluster.core.backup.archive import (
+    Archive,
+    ArchivedEntry,
+    Chunk,
+    Manifest,
+    Snapshot,
+    SnapshotId,
+    open_store,
+)
 from holdfast_log.types import EntryKind
 from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.tables.store import LmdbStore

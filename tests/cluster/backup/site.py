@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.backup import archiver, node_backup, snapshot_sources
-from holdfast_cluster.backup.log_reader import format_time
+from holdfast_cluster.administration.admin.commands import submit_command
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.backup import archiver, node_backup, snapshot_sources
+from holdfast_cluster.core.backup.log_reader import format_time
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node, clock_ms
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument

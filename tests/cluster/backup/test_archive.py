@@ -7,10 +7,10 @@ import msgspec
 import pytest
 import zstandard
 
-from holdfast_cluster.backup import archive as a
-from holdfast_cluster.backup.object_store import BackupError, BadObject, StoreUnavailable
-from holdfast_cluster.backup.retention import expired
-from holdfast_cluster.config.loading import ConfigError, load
+from holdfast_cluster.core.backup import archive as a
+from holdfast_cluster.core.backup.object_store import BackupError, BadObject, StoreUnavailable
+from holdfast_cluster.core.backup.retention import expired
+from holdfast_cluster.core.config.loading import ConfigError, load
 from holdfast_log.types import PUBLIC_LOG_FIRST, EntryKind
 
 
@@ -111,7 +111,7 @@ def test_a_folder_is_private_and_is_neither_filled_nor_recreated_by_an_upload(ar
     archive.store.create("partition-0/log/1", b"secret")
     assert {path.stat().st_mode & 0o077 for path in (tmp_path / "archive").rglob("*")} == {0}
     with monkeypatch.context() as patch:
-        patch.setattr("holdfast_cluster.backup.object_store.FREE_BYTES_MIN", 2**62)
+        patch.setattr("holdfast_cluster.core.backup.object_store.FREE_BYTES_MIN", 2**62)
         with pytest.raises(StoreUnavailable, match="full"):
             archive.store.create("partition-0/log/2", b"")
     (tmp_path / "archive").rename(tmp_path / "unmounted")

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast_cluster.backup.archive import Chunk, SnapshotId
-from holdfast_cluster.backup.archiver import Archiver, Shared
-from holdfast_cluster.backup.object_store import StoreUnavailable
-from holdfast_cluster.backup.snapshot_sources import Uploaded
-from holdfast_cluster.config.config import BackupConfig
+from holdfast_cluster.core.backup.archive import Chunk, SnapshotId
+from holdfast_cluster.core.backup.archiver import Archiver, Shared
+from holdfast_cluster.core.backup.object_store import StoreUnavailable
+from holdfast_cluster.core.backup.snapshot_sources import Uploaded
+from holdfast_cluster.core.config.config import BackupConfig
 from holdfast_log.types import Entry, EntryKind, NotLeader
 from tests.cluster.backup.built_archive import TERM, BuiltArchive, InlineThreads
 from tests.cluster.backup.site import shorten_retries

@@ -10,9 +10,9 @@ import threading
 
 import pytest
 
-from holdfast_cluster.backup import archiver, snapshot_sources
-from holdfast_cluster.backup.log_reader import format_time
-from holdfast_cluster.backup.object_store import FolderStore, StoreUnavailable
+from holdfast_cluster.core.backup import archiver, snapshot_sources
+from holdfast_cluster.core.backup.log_reader import format_time
+from holdfast_cluster.core.backup.object_store import FolderStore, StoreUnavailable
 from holdfast_cluster.node.node import clock_ms
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.types import WrongDirectory

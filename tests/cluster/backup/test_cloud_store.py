@@ -10,9 +10,9 @@ from urllib.parse import parse_qs
 import pytest
 import trustme
 
-from holdfast_cluster.backup import cloud_store
-from holdfast_cluster.backup.cloud_store import CloudStore
-from holdfast_cluster.backup.object_store import BadObject, StoreUnavailable
+from holdfast_cluster.core.backup import cloud_store
+from holdfast_cluster.core.backup.cloud_store import CloudStore
+from holdfast_cluster.core.backup.object_store import BadObject, StoreUnavailable
 from tests.cluster.backup.fake_cloud import fake_cloud, isolate
 
 URL = "s3://bucket"

@@ -2,9 +2,9 @@
 
 import pytest
 
-from holdfast_cluster.backup.archive import Manifest, SnapshotId
-from holdfast_cluster.backup.completeness import HELD_BACK_MS_MAX, GroupEnd, judge
-from holdfast_cluster.backup.record import Chain, Record, RecordedGroup
+from holdfast_cluster.core.backup.archive import Manifest, SnapshotId
+from holdfast_cluster.core.backup.completeness import HELD_BACK_MS_MAX, GroupEnd, judge
+from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup
 
 CHAIN = Chain(SnapshotId(0, 0, ""), first=1, last=10, chunks=1)
 RECORD = Record(5_000, 1, {number: RecordedGroup(10, CHAIN) for number in (0, 1)}, Manifest("shop", 2))

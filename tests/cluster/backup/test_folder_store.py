@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from holdfast_cluster.backup.object_store import ABANDONED_SECONDS, BadObject, FolderStore, StoreUnavailable
+from holdfast_cluster.core.backup.object_store import ABANDONED_SECONDS, BadObject, FolderStore, StoreUnavailable
 
 
 @pytest.fixture

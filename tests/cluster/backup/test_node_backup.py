@@ -5,10 +5,10 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
-from holdfast_cluster.backup import node_backup
-from holdfast_cluster.backup.archiver import Archiver
-from holdfast_cluster.backup.recorder import Inquiry
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.backup import node_backup
+from holdfast_cluster.core.backup.archiver import Archiver
+from holdfast_cluster.core.backup.recorder import Inquiry
+from holdfast_cluster.core.config.loading import load
 from holdfast_log.types import LogError
 
 

@@ -9,7 +9,7 @@ import pytest
 from examples.demo.processes import free_ports
 from holdfast import Client, Context, Endpoint, IngressError, Service, Workflow, WorkflowContext
 from holdfast.log import LogClient, LogRestored
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model.command import SetPartitionPaused
 from tests.cluster.backup.site import Site, flush

@@ -2,11 +2,11 @@
 
 import pytest
 
-from holdfast_cluster.backup import read_back
-from holdfast_cluster.backup.archive import Chunk
-from holdfast_cluster.backup.object_store import BadObject
-from holdfast_cluster.backup.read_back import ReadBack
-from holdfast_cluster.backup.record import Chain
+from holdfast_cluster.core.backup import read_back
+from holdfast_cluster.core.backup.archive import Chunk
+from holdfast_cluster.core.backup.object_store import BadObject
+from holdfast_cluster.core.backup.read_back import ReadBack
+from holdfast_cluster.core.backup.record import Chain
 from tests.cluster.backup.built_archive import BuiltArchive, InlineThreads
 
 

@@ -13,13 +13,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
-from holdfast_cluster.backup import read_back, recorder, snapshot_sources
-from holdfast_cluster.backup.archive import open_store
-from holdfast_cluster.backup.log_reader import format_time
-from holdfast_cluster.backup.object_store import FolderStore
-from holdfast_cluster.backup.record import RECORDS_KEPT
 from holdfast_cluster.cli.cluster import backup as backup_commands
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.backup import read_back, recorder, snapshot_sources
+from holdfast_cluster.core.backup.archive import open_store
+from holdfast_cluster.core.backup.log_reader import format_time
+from holdfast_cluster.core.backup.object_store import FolderStore
+from holdfast_cluster.core.backup.record import RECORDS_KEPT
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node, clock_ms
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.waiting import until
@@ -165,7 +165,7 @@ async def test_a_restore_survives_the_loss_of_the_manifest_or_of_a_record_but_no
 
 
 async def test_a_running_cluster_replaces_lost_objects_before_it_records(site, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.backup.archiver.REPAIR_SECONDS", 0)
+    monkeypatch.setattr("holdfast_cluster.core.backup.archiver.REPAIR_SECONDS", 0)
     async with site.node() as node:
         await flush(node)
         [manifest] = site.directory.glob("backups/*/manifest")
@@ -222,7 +222,7 @@ async def test_every_node_reports_the_record_and_the_last_verification(site):
 
 
 async def test_verify_fails_on_a_copy_of_the_archive_that_is_behind_the_cluster(site, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.backup.verification.missing_end", lambda group, index: None)
+    monkeypatch.setattr("holdfast_cluster.core.backup.verification.missing_end", lambda group, index: None)
     async with site.node() as node:
         await flush(node)
     shutil.copytree(site.directory / "backups", site.directory / "stale")
@@ -258,7 +258,7 @@ async def test_folders_that_the_nodes_do_not_share_fail_the_backup(site, monkeyp
     def open_own_folder(url):
         return FolderStore(url, site.directory / f"mount-{next(mounts)}")
 
-    monkeypatch.setattr("holdfast_cluster.backup.node_backup.open_store", open_own_folder)
+    monkeypatch.setattr("holdfast_cluster.core.backup.node_backup.open_store", open_own_folder)
     async with two_nodes(site, site.url, site.url) as nodes:
         await until(lambda: any("same storage" in node.backup.recorder.problem for node in nodes))
         assert any(metric(node, "failing") for node in nodes)

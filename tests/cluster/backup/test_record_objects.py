@@ -2,9 +2,9 @@
 
 import pytest
 
-from holdfast_cluster.backup import record as r
-from holdfast_cluster.backup.archive import Manifest, SnapshotId
-from holdfast_cluster.backup.object_store import BadObject
+from holdfast_cluster.core.backup import record as r
+from holdfast_cluster.core.backup.archive import Manifest, SnapshotId
+from holdfast_cluster.core.backup.object_store import BadObject
 from holdfast_log.types import public_log_group
 from tests.cluster.backup.built_archive import BuiltArchive
 

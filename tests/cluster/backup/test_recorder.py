@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.backup.archive import Archive, ArchivedEntry, Chunk, Manifest, Snapshot, SnapshotId
-from holdfast_cluster.backup.archiver import Shared
-from holdfast_cluster.backup.object_store import FolderStore
-from holdfast_cluster.backup.record import newest_record
-from holdfast_cluster.backup.recorder import Answer, Inquiry, Mark, Recorder, misconfiguration
-from holdfast_cluster.config.config import BackupConfig
+from holdfast_cluster.core.backup.archive import Archive, ArchivedEntry, Chunk, Manifest, Snapshot, SnapshotId
+from holdfast_cluster.core.backup.archiver import Shared
+from holdfast_cluster.core.backup.object_store import FolderStore
+from holdfast_cluster.core.backup.record import newest_record
+from holdfast_cluster.core.backup.recorder import Answer, Inquiry, Mark, Recorder, misconfiguration
+from holdfast_cluster.core.config.config import BackupConfig
 from holdfast_log.types import EntryKind
 from tests.waiting import until
 
@@ -101,7 +101,7 @@ async def test_a_record_that_the_store_loses_is_not_reported(leader, recorder, m
 
 
 async def test_unasked_rounds_audit_the_objects_periodically(leader, recorder, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.backup.recorder.AUDIT_SECONDS", 0)
+    monkeypatch.setattr("holdfast_cluster.core.backup.recorder.AUDIT_SECONDS", 0)
     recorder.period_seconds = 0.01
     await recorder.flush(b"id")
     leader.archive.store.delete([leader.group.chunk_key(1)])
@@ -126,7 +126,7 @@ async def test_a_record_is_restorable_from_the_time_at_which_its_last_group_is(l
 
 @pytest.mark.parametrize("lacks", [{"restorable_from_ms": 0}, {"archived_index": 0}])
 async def test_a_leader_without_a_snapshot_or_its_uploads_fails_the_round_with_its_problem(leader, monkeypatch, lacks):
-    monkeypatch.setattr("holdfast_cluster.backup.recorder.PATIENCE_SECONDS", 0)
+    monkeypatch.setattr("holdfast_cluster.core.backup.recorder.PATIENCE_SECONDS", 0)
 
     async def ask(inquiry):
         [answer] = await leader.ask(inquiry)

@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from holdfast.log import LogClient
-from holdfast_cluster.backup import recorder
-from holdfast_cluster.backup.log_reader import format_time
+from holdfast_cluster.core.backup import recorder
+from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_log.node.replica import Replica
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.cluster.backup.test_record import address, metric
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 def site(tmp_path, monkeypatch):
     shorten_retries(monkeypatch)
     monkeypatch.setattr(recorder, "PERIOD_SECONDS_MIN", 0.1)
-    monkeypatch.setattr("holdfast_cluster.backup.archiver.REPAIR_SECONDS", 0)
+    monkeypatch.setattr("holdfast_cluster.core.backup.archiver.REPAIR_SECONDS", 0)
     return Site(tmp_path)
 
 

@@ -17,7 +17,7 @@ from holdfast import (
     WorkflowContext,
     WorkflowSharedContext,
 )
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
 from tests.cluster.backup.site import Site, flush

@@ -4,12 +4,12 @@ from contextlib import closing
 
 import pytest
 
-from holdfast_cluster.backup import restore as restoring
-from holdfast_cluster.backup.archive import ArchivedEntry, Chunk, Snapshot, SnapshotId
-from holdfast_cluster.backup.object_store import BackupError, BadObject
-from holdfast_cluster.backup.record import Chain, Record, RecordedGroup, add_record
-from holdfast_cluster.backup.restore import NotRestorable
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.backup import restore as restoring
+from holdfast_cluster.core.backup.archive import ArchivedEntry, Chunk, Snapshot, SnapshotId
+from holdfast_cluster.core.backup.object_store import BackupError, BadObject
+from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup, add_record
+from holdfast_cluster.core.backup.restore import NotRestorable
+from holdfast_cluster.core.config.loading import load
 from holdfast_log.node.succession import read_generation
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import EntryKind, WalCorrupted, public_log_group

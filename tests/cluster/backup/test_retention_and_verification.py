@@ -2,9 +2,9 @@
 
 import pytest
 
-from holdfast_cluster.backup import retention
-from holdfast_cluster.backup.retention import delete_expired
-from holdfast_cluster.backup.verification import bad_objects, missing_end
+from holdfast_cluster.core.backup import retention
+from holdfast_cluster.core.backup.retention import delete_expired
+from holdfast_cluster.core.backup.verification import bad_objects, missing_end
 from tests.cluster.backup.built_archive import BuiltArchive, time_of
 
 

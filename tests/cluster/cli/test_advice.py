@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 from holdfast import Context, Endpoint, RetryableError, RetryPolicy, Service
-from holdfast_cluster.metrics.problem_messages import remedy
+from holdfast_cluster.core.metrics.problem_messages import remedy
 from holdfast_proto import admin_pb2 as pb
 from tests.waiting import eventually
 

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 
 NODES = ("a=10.0.0.1", "b=10.0.0.2:6000")
 

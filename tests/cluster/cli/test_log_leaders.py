@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.public_log.errors import refusal_of
+from holdfast_cluster.core.public_log.errors import refusal_of
 from holdfast_log.public.errors import LogNotLed
 from holdfast_log.types import LogError
 from holdfast_proto import log_pb2 as pb

@@ -11,7 +11,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.admin.documents import document_of, value_of
+from holdfast_cluster.administration.admin.documents import document_of, value_of
 from holdfast_cluster.cli.cluster.top import LiveCluster
 from holdfast_cluster.cli.common import output
 from holdfast_cluster.cli.common.durations import format_span
@@ -19,7 +19,7 @@ from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import Progress, advice, one_line, print_fields, print_table
 from holdfast_cluster.cli.services.commands import format_payload
-from holdfast_cluster.metrics.problem_messages import describe_trouble
+from holdfast_cluster.core.metrics.problem_messages import describe_trouble
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 

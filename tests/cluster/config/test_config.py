@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.loading import ConfigError, describe, load
-from holdfast_cluster.ingress.ingress import IngressOptions
-from holdfast_cluster.placement.reconciler import ReconcilerOptions
-from holdfast_cluster.routing.admission import AdmissionOptions
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.loading import ConfigError, describe, load
+from holdfast_cluster.core.ingress.ingress import IngressOptions
+from holdfast_cluster.core.placement.reconciler import ReconcilerOptions
+from holdfast_cluster.core.routing.admission import AdmissionOptions
 from holdfast_log.node.options import LogOptions
 from holdfast_log.public.options import PublicLogOptions
 from holdfast_partition_processor.invoker.options import InvokerOptions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.coordination.changes import (
+from holdfast_cluster.core.coordination.changes import (
     NODES_MAX,
     PLACEMENTS_MAX,
     Announce,
@@ -20,7 +20,7 @@ from holdfast_cluster.coordination.changes import (
     decode_change,
     encode_change,
 )
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
 
 HERE = Addresses("127.0.0.1:5122", "127.0.0.1:8080")
 THERE = Addresses("127.0.0.2:5122")

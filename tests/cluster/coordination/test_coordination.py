@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import maintenance, member
-from holdfast_cluster.coordination.changes import Announce, Found
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.maintenance import SILENCE_MS_MIN
-from holdfast_cluster.coordination.metadata import Addresses, DesiredPlacement, NodeState, StaleView
-from holdfast_cluster.routing.links import Links
+from holdfast_cluster.core.coordination import maintenance, member
+from holdfast_cluster.core.coordination.changes import Announce, Found
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.maintenance import SILENCE_MS_MIN
+from holdfast_cluster.core.coordination.metadata import Addresses, DesiredPlacement, NodeState, StaleView
+from holdfast_cluster.core.routing.links import Links
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.scheduler import LoopScheduler

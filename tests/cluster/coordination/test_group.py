@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.coordination import group
-from holdfast_cluster.coordination.group import CoordinationGroup
-from holdfast_cluster.coordination.metadata import ClusterView
+from holdfast_cluster.core.coordination import group
+from holdfast_cluster.core.coordination.group import CoordinationGroup
+from holdfast_cluster.core.coordination.metadata import ClusterView
 from holdfast_log.runtime.disk import FileDisk
 from tests.waiting import until
 

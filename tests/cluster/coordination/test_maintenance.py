@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.coordination.maintenance import REPLACE_MS, better_voters
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
+from holdfast_cluster.core.coordination.maintenance import REPLACE_MS, better_voters
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 
 NOW_MS = 10 * REPLACE_MS
 

@@ -13,11 +13,11 @@ import pysyncobj.serializer
 import pysyncobj.syncobj
 import pytest
 
-from holdfast_cluster.coordination import member
-from holdfast_cluster.coordination.changes import Announce, Change, Found, Outcome, apply, encode_change
-from holdfast_cluster.coordination.member import ELECTION_SECONDS_MAX, TICK_SECONDS, Member, Report, Work
-from holdfast_cluster.coordination.message import Consensus, VoterMessage, decode, encode
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView
+from holdfast_cluster.core.coordination import member
+from holdfast_cluster.core.coordination.changes import Announce, Change, Found, Outcome, apply, encode_change
+from holdfast_cluster.core.coordination.member import ELECTION_SECONDS_MAX, TICK_SECONDS, Member, Report, Work
+from holdfast_cluster.core.coordination.message import Consensus, VoterMessage, decode, encode
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView
 from holdfast_log.runtime.files import write_all
 from holdfast_log.simulated_disk import SimulatedDisk, keep_nothing, keep_some_sectors
 

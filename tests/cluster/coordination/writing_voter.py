@@ -14,12 +14,12 @@ import signal
 import sys
 import time
 
-from holdfast_cluster.config.rules import parse_members
-from holdfast_cluster.coordination import member
-from holdfast_cluster.coordination.changes import Announce, Change, Found, Outcome, apply
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NotCoordinated
-from holdfast_cluster.routing.links import Links
+from holdfast_cluster.core.config.rules import parse_members
+from holdfast_cluster.core.coordination import member
+from holdfast_cluster.core.coordination.changes import Announce, Change, Found, Outcome, apply
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NotCoordinated
+from holdfast_cluster.core.routing.links import Links
 from holdfast_log.network.transport_tcp import TcpTransport
 from holdfast_log.runtime.disk import FileDisk
 

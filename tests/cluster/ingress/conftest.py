@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast_cluster.http import server as http_server
-from holdfast_cluster.http.message import HttpLimits
-from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.core.http import server as http_server
+from holdfast_cluster.core.http.message import HttpLimits
+from holdfast_cluster.core.http.server import HttpServer
 from tests.cluster.ingress.raw_http import LIMITS, ScriptedHandler, serving
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
-from holdfast_cluster.routing.router import Router
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.types import LogError, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor

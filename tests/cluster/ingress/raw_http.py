@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.http.message import HttpLimits, Request, Responder
-from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.core.http.message import HttpLimits, Request, Responder
+from holdfast_cluster.core.http.server import HttpServer
 from tests.waiting import until
 
 

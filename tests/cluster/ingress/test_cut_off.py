@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast_cluster.http.message import HttpLimits
-from holdfast_cluster.http.server import HttpServer
-from holdfast_cluster.ingress import ingress
-from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.ingress.ingress import Ingress
-from holdfast_cluster.routing import router
+from holdfast_cluster.core.http.message import HttpLimits
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.ingress import ingress
+from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.ingress.ingress import Ingress
+from holdfast_cluster.core.routing import router
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.invocation import Status

@@ -12,9 +12,9 @@ import grpc.aio
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.ingress import ingress as ingress_module
-from holdfast_cluster.ingress.grpc_api import INVOCATION_ID_METADATA, STATUS, GrpcIngress
-from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.ingress import ingress as ingress_module
+from holdfast_cluster.core.ingress.grpc_api import INVOCATION_ID_METADATA, STATUS, GrpcIngress
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Invoke
@@ -183,7 +183,7 @@ async def test_reading_pauses_while_the_client_does_not_read_responses(site: Sit
 
 
 async def test_an_internal_error_ends_a_stream_with_an_error(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.ingress.grpc_api._start_call", lambda *arguments: 1 / 0)
+    monkeypatch.setattr("holdfast_cluster.core.ingress.grpc_api._start_call", lambda *arguments: 1 / 0)
     call = site.stub.InvokeStream()
     await call.write(pb.InvokeBatch(requests=[greet(1)]))
     await call.done_writing()

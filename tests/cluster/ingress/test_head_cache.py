@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast_cluster.http import head_cache
-from holdfast_cluster.http.http1_connection import Http1Connection
-from holdfast_cluster.http.server_state import ServerState
+from holdfast_cluster.core.http import head_cache
+from holdfast_cluster.core.http.http1_connection import Http1Connection
+from holdfast_cluster.core.http.server_state import ServerState
 from tests.cluster.ingress.raw_http import LIMITS
 
 REST = b" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer secret\r\ncontent-length: 2\r\n\r\nhi"

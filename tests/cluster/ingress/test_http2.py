@@ -14,9 +14,9 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from msgspec.structs import force_setattr
 
-from holdfast_cluster.http import http2_connection, server_state
-from holdfast_cluster.http.message import HttpLimits, Request, Responder
-from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.core.http import http2_connection, server_state
+from holdfast_cluster.core.http.message import HttpLimits, Request, Responder
+from holdfast_cluster.core.http.server import HttpServer
 from tests.cluster.ingress.raw_http import ScriptedHandler, quick, serving
 from tests.waiting import until
 

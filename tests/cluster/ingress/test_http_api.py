@@ -10,14 +10,14 @@ from email.utils import parsedate_to_datetime
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.http import server as http_server
-from holdfast_cluster.http.message import HttpLimits
-from holdfast_cluster.http.server import HttpServer
-from holdfast_cluster.ingress import ingress as ingress_module
-from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.ingress.ingress import RESUBMIT_SECONDS_MAX, Ingress, IngressOptions
-from holdfast_cluster.ingress.requests import IngressRequest
-from holdfast_cluster.security.caller import ANYONE
+from holdfast_cluster.core.http import server as http_server
+from holdfast_cluster.core.http.message import HttpLimits
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.ingress import ingress as ingress_module
+from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.ingress.ingress import RESUBMIT_SECONDS_MAX, Ingress, IngressOptions
+from holdfast_cluster.core.ingress.requests import IngressRequest
+from holdfast_cluster.core.security.caller import ANYONE
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, NotifySignal, Target

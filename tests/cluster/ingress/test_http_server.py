@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec.structs import force_setattr, replace
 
-from holdfast_cluster.config.loading import describe
-from holdfast_cluster.http import server as http_server
-from holdfast_cluster.http import server_state
-from holdfast_cluster.http.message import SETTINGS, HttpLimits, Request, Responder
-from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.core.config.loading import describe
+from holdfast_cluster.core.http import server as http_server
+from holdfast_cluster.core.http import server_state
+from holdfast_cluster.core.http.message import SETTINGS, HttpLimits, Request, Responder
+from holdfast_cluster.core.http.server import HttpServer
 from tests.cluster.ingress.raw_http import LIMITS, ScriptedHandler, ask, connect, quick, serving
 from tests.waiting import until
 

@@ -11,9 +11,9 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast_cluster.ingress.grpc_api import GrpcIngress
-from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.routing import router
+from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.routing import router
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.command import Command, Ingest, Invoke

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.ingress.id_generator import POOL_BYTES, IdGenerator
-from holdfast_cluster.ingress.payloads import (
+from holdfast_cluster.core.ingress.id_generator import POOL_BYTES, IdGenerator
+from holdfast_cluster.core.ingress.payloads import (
     CACHED_HEADERS_MAX,
     InputHeaders,
     ResponseType,
@@ -13,7 +13,7 @@ from holdfast_cluster.ingress.payloads import (
     of_grpc,
     response_type,
 )
-from holdfast_cluster.routing.ingress_error import IngressError
+from holdfast_cluster.core.routing.ingress_error import IngressError
 from holdfast_partition_processor.model.command import PayloadRule
 from holdfast_proto import protocol_pb2 as pb
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.ingress.latency import HANDLERS_MAX, OTHER, IngressLatency
+from holdfast_cluster.core.ingress.latency import HANDLERS_MAX, OTHER, IngressLatency
 
 
 def test_handlers_beyond_the_limit_count_as_one() -> None:

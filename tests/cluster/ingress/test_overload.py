@@ -13,12 +13,12 @@ from click.testing import CliRunner
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, Service, SyncClient, Unavailable
-from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.administration.admin.servicer import AdminServicer
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.config.loading import load
-from holdfast_cluster.metrics import catalog as metrics
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.metrics import catalog as metrics
+from holdfast_cluster.core.routing.admission import BUDGET_MAX
 from holdfast_cluster.node.node import Node
-from holdfast_cluster.routing.admission import BUDGET_MAX
 from holdfast_partition_processor.model.counts import FailureClass
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import IngressStub
@@ -135,7 +135,7 @@ async def test_the_status_names_a_node_that_is_too_busy_to_report_its_problems(t
         await asyncio.Event().wait()
 
     monkeypatch.setattr(AdminServicer, "_serve_troubles", never_respond)
-    monkeypatch.setattr("holdfast_cluster.admin.node_requests.ANSWER_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("holdfast_cluster.administration.admin.node_requests.ANSWER_SECONDS_MAX", 0.05)
     async with running(tmp_path, nodes=2) as site:
         busy, metadata = site.leader.name, site.node.metadata
         await until(lambda: busy in metadata.view.nodes and metadata.view.nodes[busy].alive)
@@ -181,7 +181,7 @@ async def test_clients_and_producers_wait_until_the_backlog_has_room(tmp_path: P
 
 
 async def test_a_client_whose_timeout_ends_during_the_delay_reports_the_refusal(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("holdfast_cluster.routing.ingress_error.RETRY_SECONDS", 3_600)
+    monkeypatch.setattr("holdfast_cluster.core.routing.ingress_error.RETRY_SECONDS", 3_600)
     async with running(tmp_path) as site, Client(site.address) as client:
         await site.fill()
         while True:  # On a stalled machine the timeout may end before the refusal has arrived.

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.ingress.partition_rotation import (
+from holdfast_cluster.core.ingress.partition_rotation import (
     BURST_BYTES_MAX,
     BURST_CALLS_MAX,
     BURST_SECONDS_MAX,

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
-from holdfast_cluster.config.loading import load
-from holdfast_cluster.http.message import Request
-from holdfast_cluster.ingress.http_api import IngressHttp
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.http.message import Request
+from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_cluster.node.node import Node
 from tests.cluster.ingress.raw_http import RawClient, connect
 from tests.waiting import until

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_cluster.ingress.routes import (
+from holdfast_cluster.core.ingress.routes import (
     ById,
     ByIdempotencyKey,
     ByWorkflow,

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from tests.cluster.ingress.raw_http import connect
 from tests.waiting import until

@@ -12,8 +12,8 @@ import pytest
 
 from holdfast import Context, Service
 from holdfast.testing import Engine
-from holdfast_cluster.http.message import Request
-from holdfast_cluster.ingress.http_api import IngressHttp
+from holdfast_cluster.core.http.message import Request
+from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX
 from tests.cluster.ingress.test_workflow_messages import post
 

@@ -13,9 +13,9 @@ from holdfast import Workflow, WorkflowContext
 from holdfast.codec import MARK
 from holdfast.replaying import replay
 from holdfast.testing import Engine
-from holdfast_cluster.http.message import Request
-from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.security.caller import Caller
+from holdfast_cluster.core.http.message import Request
+from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.security.caller import Caller
 from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of
 from tests.sdk.testing.test_updates import Compressed

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from holdfast_cluster.metrics.history import HANDLERS_MAX, SLOTS, History, merged
+from holdfast_cluster.core.metrics.history import HANDLERS_MAX, SLOTS, History, merged
 
 
 def test_nodes_are_added_up_and_old_slots_are_forgotten():

@@ -9,8 +9,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from holdfast.log import LogClient
-from holdfast_cluster.config.loading import load
-from holdfast_cluster.metrics.catalog import METRICS, Kind
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.metrics.catalog import METRICS, Kind
 from holdfast_cluster.node.log_server import LogServer
 from tests.cluster.ingress.raw_http import ask
 from tests.cluster.real_node import RealNode, start_node

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from http.client import HTTPConnection
 from pathlib import Path
 
-from holdfast_cluster.config.config import Config
+from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.node.server import allow_open_files, limit_connections
 from tests.cluster.real_node import start_node
 

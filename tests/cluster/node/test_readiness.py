@@ -11,7 +11,7 @@ from threading import Event
 import pytest
 
 from holdfast.log import LogClient
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node import write_problems
 from holdfast_cluster.node.node import Node
 from holdfast_log.public.public_log import PublicLog

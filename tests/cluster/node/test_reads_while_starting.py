@@ -1,6 +1,6 @@
 """A node opens its ports before it has applied its log. After a crash, its tables are behind until then."""
 
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from tests.cluster.ingress.raw_http import connect

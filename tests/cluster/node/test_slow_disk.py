@@ -9,7 +9,7 @@ from threading import Event
 
 import pytest
 
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import write_all

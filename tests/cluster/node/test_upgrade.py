@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 from holdfast_cluster.node.node import Node
 
 ROWS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from holdfast_cluster.coordination.changes import (
+from holdfast_cluster.core.coordination.changes import (
     Announce,
     Change,
     Outcome,
@@ -14,7 +14,7 @@ from holdfast_cluster.coordination.changes import (
     SetState,
     apply,
 )
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState, StaleView
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState, StaleView
 
 
 class MemoryMetadata:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from holdfast_cluster.coordination.metadata import DesiredPlacement
-from holdfast_cluster.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, Wait, next_step
+from holdfast_cluster.core.coordination.metadata import DesiredPlacement
+from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, Wait, next_step
 from holdfast_log.raft.progress import MemberProgress, ProgressState
 
 LAST = 1000

@@ -9,10 +9,16 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.coordination.changes import Announce, Forget, Outcome, SetState, apply, encode_change
-from holdfast_cluster.coordination.maintenance import better_voters, next_change
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState, format_location
-from holdfast_cluster.placement.group_steps import ChangeMembers, GroupState, next_step
+from holdfast_cluster.core.coordination.changes import Announce, Forget, Outcome, SetState, apply, encode_change
+from holdfast_cluster.core.coordination.maintenance import better_voters, next_change
+from holdfast_cluster.core.coordination.metadata import (
+    Addresses,
+    ClusterView,
+    DesiredPlacement,
+    NodeState,
+    format_location,
+)
+from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, next_step
 from holdfast_log.raft.progress import MemberProgress, ProgressState
 from holdfast_log.types import process_name, public_log_group, server_of
 from tests.cluster.placement.test_planner import LOST, NOW_MS, SILENT, founded, leads, loads, planned, with_row

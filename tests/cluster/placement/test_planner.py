@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeRow, NodeState
-from holdfast_cluster.placement.planner import plan
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeRow, NodeState
+from holdfast_cluster.core.placement.planner import plan
 
 DELAY_MS = 60_000
 NOW_MS = 1_000_000

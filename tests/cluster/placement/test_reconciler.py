@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from holdfast_cluster.coordination.changes import SetState
-from holdfast_cluster.coordination.metadata import NodeState
+from holdfast_cluster.core.coordination.changes import SetState
+from holdfast_cluster.core.coordination.metadata import NodeState
 from tests.cluster.placement.world import OPTIONS, PlacementWorld
 from tests.log.cluster import other_than
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from holdfast_cluster.coordination.changes import Announce, Found, SetAlive, SetState
-from holdfast_cluster.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
-from holdfast_cluster.placement.planner import plan
-from holdfast_cluster.placement.reconciler import Reconciler, ReconcilerOptions
+from holdfast_cluster.core.coordination.changes import Announce, Found, SetAlive, SetState
+from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
+from holdfast_cluster.core.placement.planner import plan
+from holdfast_cluster.core.placement.reconciler import Reconciler, ReconcilerOptions
 from holdfast_log.simulation.process import Process
 from tests.cluster.placement.metadata_memory import MemoryMetadata
 from tests.log.cluster import Cluster, Member

@@ -122,7 +122,7 @@ class Interrupter:
     """Breaks append streams periodically, after the node has accepted requests but before it responds."""
 
     def __init__(self, site: Site, monkeypatch: pytest.MonkeyPatch, every: int) -> None:
-        from holdfast_cluster.public_log import append_stream
+        from holdfast_cluster.core.public_log import append_stream
 
         self.broken = 0
         taken = 0

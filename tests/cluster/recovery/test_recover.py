@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.recovery import rebuild, survivors
+from holdfast_cluster.core.recovery import rebuild, survivors
 from holdfast_log.node.founding import NewWal
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.record import Record, RecordKind

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.backup import repartition
-from holdfast_cluster.backup.repartition import count_problem
 from holdfast_cluster.cli.main import cli
+from holdfast_cluster.core.backup import repartition
+from holdfast_cluster.core.backup.repartition import count_problem
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.succession import read_generation, read_predecessors, write_generation
 from holdfast_log.record import Record, RecordKind

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.routing import admission as module
-from holdfast_cluster.routing.admission import BUDGET_MAX, BUDGET_MIN, Admission, AdmissionOptions
+from holdfast_cluster.core.routing import admission as module
+from holdfast_cluster.core.routing.admission import BUDGET_MAX, BUDGET_MIN, Admission, AdmissionOptions
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_partition_processor.model.flow import Flow
@@ -122,7 +122,7 @@ async def test_a_namespace_gets_half_of_the_budget_however_many_services_the_oth
 @pytest.mark.parametrize(("namespace", "batch"), [("", BUDGET_MAX), ("staging", BUDGET_MAX // 2)])
 async def test_batches_are_shorter_while_namespaces_compete(namespace: str, batch: int, monkeypatch) -> None:
     clock = SimpleNamespace(thread_time=itertools.count(0, 0.02).__next__)
-    monkeypatch.setattr("holdfast_cluster.routing.admission.time", clock)
+    monkeypatch.setattr("holdfast_cluster.core.routing.admission.time", clock)
     bench = Bench()
     bench.offer("flood", count=4 * BUDGET_MAX)
     bench.offer("quiet", qualify(namespace, "shop"))

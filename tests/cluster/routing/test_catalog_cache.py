@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.routing.catalog_cache import UNCONFIRMED_POLLS_MAX, CatalogCache
-from holdfast_cluster.routing.messages import Deployed
+from holdfast_cluster.core.routing.catalog_cache import UNCONFIRMED_POLLS_MAX, CatalogCache
+from holdfast_cluster.core.routing.messages import Deployed
 from holdfast_partition_processor.catalog.catalog import Catalog
 
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
-from holdfast_cluster.routing.links import Channel, Links
+from holdfast_cluster.core.routing.links import Channel, Links
 from holdfast_log.network.transport import Transport, TransportOptions
 from holdfast_log.network.transport_grpc import GrpcTransport
 from holdfast_log.network.transport_memory import MemoryNetwork

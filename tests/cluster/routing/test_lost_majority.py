@@ -2,8 +2,8 @@
 
 import pytest
 
-from holdfast_cluster.admin.leader_requests import NoLeader, at_leader
-from holdfast_cluster.routing import router as routing
+from holdfast_cluster.administration.admin.leader_requests import NoLeader, at_leader
+from holdfast_cluster.core.routing import router as routing
 from tests.waiting import SECONDS_MAX
 
 

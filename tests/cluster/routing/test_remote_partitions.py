@@ -9,14 +9,14 @@ from typing import cast
 import msgspec
 import pytest
 
-from holdfast_cluster.admin.leader_requests import at_leader
-from holdfast_cluster.routing import remote_node
-from holdfast_cluster.routing.admin_error import AdminError, NotFound, Unavailable
-from holdfast_cluster.routing.links import Links
-from holdfast_cluster.routing.messages import Answer, Asked, Message, Refused, Result, StartCall, encode
-from holdfast_cluster.routing.remote_node import RemoteNodes
-from holdfast_cluster.routing.request import Request
-from holdfast_cluster.routing.router import Router
+from holdfast_cluster.administration.admin.leader_requests import at_leader
+from holdfast_cluster.core.routing import remote_node
+from holdfast_cluster.core.routing.admin_error import AdminError, NotFound, Unavailable
+from holdfast_cluster.core.routing.links import Links
+from holdfast_cluster.core.routing.messages import Answer, Asked, Message, Refused, Result, StartCall, encode
+from holdfast_cluster.core.routing.remote_node import RemoteNodes
+from holdfast_cluster.core.routing.request import Request
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.scheduler import LoopScheduler
 from holdfast_log.types import LogError, Overloaded

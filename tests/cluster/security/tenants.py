@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from examples.demo.cluster import Cluster, Machine
-from holdfast_cluster.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
-from holdfast_cluster.security.tokens import digest, make_token
+from holdfast_cluster.core.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
+from holdfast_cluster.core.security.tokens import digest, make_token
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import grpc
 import pytest
 
-from holdfast_cluster.security.permissions import ROLES
+from holdfast_cluster.core.security.permissions import ROLES
 from tests.cluster.security.endpoints import Endpoint, Outcome, all_endpoints
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECRET, Data, Tenants, serving_tenants
 from tests.repository.sources import ROOT

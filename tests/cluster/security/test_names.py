@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.admin.access.names import kind_of, to_local, to_stored
-from holdfast_cluster.admin.servicer import OPERATIONS
-from holdfast_cluster.routing.admin_error import Forbidden
-from holdfast_cluster.security.caller import ForbiddenNamespace
-from holdfast_cluster.security.tokens import Tokens, TokensError, caller_with, make_token
+from holdfast_cluster.administration.admin.access.names import kind_of, to_local, to_stored
+from holdfast_cluster.administration.admin.servicer import OPERATIONS
+from holdfast_cluster.core.routing.admin_error import Forbidden
+from holdfast_cluster.core.security.caller import ForbiddenNamespace
+from holdfast_cluster.core.security.tokens import Tokens, TokensError, caller_with, make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import BadNamespace, namespace_of, qualify
 from tests.cluster.security.tenants import entry

@@ -15,8 +15,8 @@ from urllib.parse import quote
 import grpc
 import pytest
 
-from holdfast_cluster.config.log_format import JsonFormatter, TextFormatter
-from holdfast_cluster.security.tokens import digest, make_token
+from holdfast_cluster.core.config.log_format import JsonFormatter, TextFormatter
+from holdfast_cluster.core.security.tokens import digest, make_token
 from holdfast_proto import ingress_pb2
 from tests.cluster.real_node import start_node
 from tests.waiting import eventually

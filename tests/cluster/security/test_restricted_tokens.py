@@ -12,9 +12,9 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 import pytest
 
 from holdfast import Client, Credentials, IngressError, SyncClient
-from holdfast_cluster.security.tokens import make_token
-from holdfast_cluster.sql.columns import COLUMNS
-from holdfast_cluster.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.administration.sql.columns import COLUMNS
+from holdfast_cluster.administration.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, SECRET, Tenants, entry, http, serving_tenants

@@ -9,21 +9,21 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast_cluster.admin.access.enforcement import run_restricted
-from holdfast_cluster.admin.access.redaction import VISIBLE_FIELDS, redact
-from holdfast_cluster.admin.access.restrictions import RestrictedCall
-from holdfast_cluster.admin.servicer import AdminServicer as Admin
-from holdfast_cluster.admin.waits.cause_text import put_into_words
-from holdfast_cluster.config.origins import normalize_origins
-from holdfast_cluster.http.message import CORS, Request
-from holdfast_cluster.ingress.browsers import AllowedOrigins
-from holdfast_cluster.routing.admin_error import Forbidden
-from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.tokens import Tokens, TokensError, make_token
-from holdfast_cluster.sql.columns import COLUMNS
-from holdfast_cluster.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.administration.admin.access.enforcement import run_restricted
+from holdfast_cluster.administration.admin.access.redaction import VISIBLE_FIELDS, redact
+from holdfast_cluster.administration.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.administration.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.administration.admin.waits.cause_text import put_into_words
+from holdfast_cluster.administration.sql.columns import COLUMNS
+from holdfast_cluster.administration.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.core.config.origins import normalize_origins
+from holdfast_cluster.core.http.message import CORS, Request
+from holdfast_cluster.core.ingress.browsers import AllowedOrigins
+from holdfast_cluster.core.routing.admin_error import Forbidden
+from holdfast_cluster.core.security.caller import Caller
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.tokens import Tokens, TokensError, make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.text import Unreadable
@@ -82,7 +82,7 @@ def test_an_earlier_release_refuses_a_file_with_a_restriction_that_it_does_not_k
         (tmp_path / name).write_text(entry(TOKEN, *rights))
     program = """if True:
         import sys
-        from holdfast_cluster.security.tokens import Tokens, TokensError
+        from holdfast_cluster.core.security.tokens import Tokens, TokensError
         for name in sys.argv[1:]:
             try:
                 Tokens(name)

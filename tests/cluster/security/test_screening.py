@@ -9,17 +9,17 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
-from holdfast_cluster.config.config import SecurityConfig
-from holdfast_cluster.http.message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
-from holdfast_cluster.http.server import HttpServer
+from holdfast_cluster.administration.ui.pages import Pages
+from holdfast_cluster.administration.ui.sign_in import SignIn
+from holdfast_cluster.core.config.config import SecurityConfig
+from holdfast_cluster.core.http.message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
+from holdfast_cluster.core.http.server import HttpServer
+from holdfast_cluster.core.security import guards
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.sessions import Sessions
+from holdfast_cluster.core.security.tokens import Tokens
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
-from holdfast_cluster.security import guards
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.sessions import Sessions
-from holdfast_cluster.security.tokens import Tokens
-from holdfast_cluster.ui.pages import Pages
-from holdfast_cluster.ui.sign_in import SignIn
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
 from holdfast_proto.grpc_wire import SETTINGS, Code, start_call

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.admin.access.session_sharing import FILE
-from holdfast_cluster.config.config import SecurityConfig
-from holdfast_cluster.http.message import Head, Request
-from holdfast_cluster.security import sessions as sessions_module
-from holdfast_cluster.security import tokens as tokens_module
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.sessions import Sessions
-from holdfast_cluster.security.tokens import Tokens, make_token
+from holdfast_cluster.administration.admin.access.session_sharing import FILE
+from holdfast_cluster.core.config.config import SecurityConfig
+from holdfast_cluster.core.http.message import Head, Request
+from holdfast_cluster.core.security import sessions as sessions_module
+from holdfast_cluster.core.security import tokens as tokens_module
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.sessions import Sessions
+from holdfast_cluster.core.security.tokens import Tokens, make_token
 from tests.cluster.security.tenants import http, serving_tenants
 from tests.cluster.security.test_tokens import ADA, BOB, entry
 from tests.waiting import eventually

@@ -15,16 +15,16 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.logins import Login, LoginFile
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.config.loading import load
+from holdfast_cluster.core.security.caller import ForbiddenNamespace
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.security import open_provider
+from holdfast_cluster.core.security.sign_on import keys
+from holdfast_cluster.core.security.sign_on import provider as provider_module
+from holdfast_cluster.core.security.sign_on.oauth import CodeFlow, Issued, ProviderApi, SignOnFailed
+from holdfast_cluster.core.security.sign_on.settings import Grant, read_settings
+from holdfast_cluster.core.security.tokens import Refusal, Tokens, TokensError
 from holdfast_cluster.node.log_server import LogServer
-from holdfast_cluster.security.caller import ForbiddenNamespace
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.security import open_provider
-from holdfast_cluster.security.sign_on import keys
-from holdfast_cluster.security.sign_on import provider as provider_module
-from holdfast_cluster.security.sign_on.oauth import CodeFlow, Issued, ProviderApi, SignOnFailed
-from holdfast_cluster.security.sign_on.settings import Grant, read_settings
-from holdfast_cluster.security.tokens import Refusal, Tokens, TokensError
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from tests.cluster.admin.live_node import TOKENS, live_node
 from tests.cluster.security.fake_provider import AUDIENCE, fake_provider, write_sign_on

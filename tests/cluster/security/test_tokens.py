@@ -4,11 +4,11 @@ import logging
 
 import pytest
 
-from holdfast_cluster.http.message import Head, Request
-from holdfast_cluster.security import tokens as module
-from holdfast_cluster.security.guards import guard_http
-from holdfast_cluster.security.permissions import Permission
-from holdfast_cluster.security.tokens import (
+from holdfast_cluster.core.http.message import Head, Request
+from holdfast_cluster.core.security import tokens as module
+from holdfast_cluster.core.security.guards import guard_http
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.tokens import (
     Refusal,
     Tokens,
     TokensError,

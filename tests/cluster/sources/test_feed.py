@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.sources import feed as feeds
-from holdfast_cluster.sources.feed import Feed
+from holdfast_cluster.programs.sources import feed as feeds
+from holdfast_cluster.programs.sources.feed import Feed
 from holdfast_proto import ingress_pb2 as pb
 from tests.cluster.sources.fake_node import Node
 

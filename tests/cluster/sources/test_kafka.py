@@ -10,12 +10,12 @@ import pytest
 
 pytest.importorskip("confluent_kafka", reason="installed by make install")
 from holdfast._client.credentials import Credentials
-from holdfast_cluster.metrics import catalog as m
-from holdfast_cluster.metrics.catalog import Reading
-from holdfast_cluster.sources.cluster_client import ClusterClient
-from holdfast_cluster.sources.kafka import reader as kafka
-from holdfast_cluster.sources.kafka.subscription import Plan, subscription_of, with_variables
-from holdfast_cluster.sources.process import Subscriptions
+from holdfast_cluster.core.config.kafka_subscription import Plan, subscription_of, with_variables
+from holdfast_cluster.core.metrics import catalog as m
+from holdfast_cluster.core.metrics.catalog import Reading
+from holdfast_cluster.programs.sources.cluster_client import ClusterClient
+from holdfast_cluster.programs.sources.kafka import reader as kafka
+from holdfast_cluster.programs.sources.process import Subscriptions
 
 
 async def test_a_lasting_problem_is_logged_once(

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.ingress.payloads import check_input
-from holdfast_cluster.routing.ingress_error import IngressError as NodeError
-from holdfast_cluster.sources.kafka.dead_letter import dead_letter, reduced
-from holdfast_cluster.sources.kafka.subscription import Handler
+from holdfast_cluster.core.config.kafka_subscription import Handler
+from holdfast_cluster.core.ingress.payloads import check_input
+from holdfast_cluster.core.routing.ingress_error import IngressError as NodeError
+from holdfast_cluster.programs.sources.kafka.dead_letter import dead_letter, reduced
 from holdfast_partition_processor.model.command import PayloadRule
 from holdfast_proto import ingress_pb2 as pb
 

@@ -9,9 +9,9 @@ import time
 import pytest
 
 pytest.importorskip("confluent_kafka", reason="installed by make install")
-from holdfast_cluster.sources.feed import Blocker
-from holdfast_cluster.sources.kafka.group import GroupMember
-from holdfast_cluster.sources.kafka.subscription import subscription_of
+from holdfast_cluster.core.config.kafka_subscription import subscription_of
+from holdfast_cluster.programs.sources.feed import Blocker
+from holdfast_cluster.programs.sources.kafka.group import GroupMember
 from holdfast_proto.text import Unreadable
 
 

@@ -11,14 +11,14 @@ pytest.importorskip("confluent_kafka", reason="installed by make install")
 from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
-from holdfast_cluster.metrics import catalog as m
-from holdfast_cluster.sources.kafka import bookmarks as kafka_bookmarks
-from holdfast_cluster.sources.kafka import group as kafka_group
-from holdfast_cluster.sources.kafka import reader as kafka
-from holdfast_cluster.sources.kafka.reader import TopicReader
-from holdfast_cluster.sources.kafka.start_offset import is_bound
-from holdfast_cluster.sources.kafka.subscription import subscription_of
+from holdfast_cluster.administration.admin.sources.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.core.config.kafka_subscription import subscription_of
+from holdfast_cluster.core.metrics import catalog as m
+from holdfast_cluster.programs.sources.kafka import bookmarks as kafka_bookmarks
+from holdfast_cluster.programs.sources.kafka import group as kafka_group
+from holdfast_cluster.programs.sources.kafka import reader as kafka
+from holdfast_cluster.programs.sources.kafka.reader import TopicReader
+from holdfast_cluster.programs.sources.kafka.start_offset import is_bound
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import start_new_history
 from holdfast_proto.admin_pb2 import KafkaBookmark, KafkaBookmarks
@@ -258,7 +258,7 @@ async def test_reading_continues_with_the_oldest_record_when_retention_has_passe
 
 
 async def test_fetched_records_are_delivered_when_retention_passes_a_paused_reader(brokers, cluster, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.sources.feed.OPEN_RECORDS_MAX", 3)
+    monkeypatch.setattr("holdfast_cluster.programs.sources.feed.OPEN_RECORDS_MAX", 3)
     monkeypatch.setattr(kafka, "FULL_FEED_SECONDS_MAX", 0.0)
     paused, pause = [], kafka_group.GroupMember.pause
     monkeypatch.setattr(kafka_group.GroupMember, "pause", lambda *arguments: paused.append(pause(*arguments)))

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.sources.kafka.start_offset import Blocked, Committed, LogIdentity, PartitionLog, choose_start
+from holdfast_cluster.programs.sources.kafka.start_offset import (
+    Blocked,
+    Committed,
+    LogIdentity,
+    PartitionLog,
+    choose_start,
+)
 from holdfast_proto import admin_pb2 as pb
 
 IDENTITY = LogIdentity("cluster-1", "ledger", "orders", 0, "id-1")

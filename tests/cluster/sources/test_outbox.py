@@ -16,10 +16,10 @@ import pytest
 from holdfast import ObjectContext, Service, VirtualObject, outbox
 from holdfast.codec import CODED_HEADER, decode
 from holdfast.handler import Handler
-from holdfast_cluster.sources.outbox import reader
-from holdfast_cluster.sources.outbox.reader import OutboxReader
-from holdfast_cluster.sources.outbox.row import InvalidRow, record_of
-from holdfast_cluster.sources.outbox.table import table_of
+from holdfast_cluster.programs.sources.outbox import reader
+from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
+from holdfast_cluster.programs.sources.outbox.row import InvalidRow, record_of
+from holdfast_cluster.programs.sources.outbox.table import table_of
 from holdfast_proto.text import Unreadable
 from tests.cluster.sources.fake_node import Node
 from tests.sdk.testing.test_codec import Scrambled

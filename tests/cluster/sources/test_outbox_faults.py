@@ -14,11 +14,11 @@ import pytest
 
 from holdfast import outbox
 from holdfast.ingress_errors import IngressError, Unavailable
-from holdfast_cluster.sources.feed import SourceStopped
-from holdfast_cluster.sources.outbox import reader as reader_module
-from holdfast_cluster.sources.outbox import table as outbox_table
-from holdfast_cluster.sources.outbox.reader import OutboxReader
-from holdfast_cluster.sources.outbox.table import table_of
+from holdfast_cluster.programs.sources.feed import SourceStopped
+from holdfast_cluster.programs.sources.outbox import reader as reader_module
+from holdfast_cluster.programs.sources.outbox import table as outbox_table
+from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
+from holdfast_cluster.programs.sources.outbox.table import table_of
 from tests.system.sources import postgres
 from tests.waiting import until
 

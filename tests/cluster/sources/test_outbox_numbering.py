@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from holdfast_cluster.sources.outbox import numbering
-from holdfast_cluster.sources.outbox.numbering import Lease, resumable, sequence_position
+from holdfast_cluster.programs.sources.outbox import numbering
+from holdfast_cluster.programs.sources.outbox.numbering import Lease, resumable, sequence_position
 
 NAME = numbering.PRODUCER_PREFIX + "a"
 CLOCK = 1_800_000_000_000_000

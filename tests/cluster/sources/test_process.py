@@ -8,8 +8,8 @@ import sys
 
 HANGS = """
 import asyncio, logging, threading
-from holdfast_cluster.sources import process
-from holdfast_cluster.sources.worker_thread import WorkerThread
+from holdfast_cluster.programs.sources import process
+from holdfast_cluster.programs.sources.worker_thread import WorkerThread
 
 class Source:
     async def run(self):

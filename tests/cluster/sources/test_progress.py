@@ -6,9 +6,9 @@ import logging
 
 import grpc.aio
 
-from holdfast_cluster.sources import progress as progress_module
-from holdfast_cluster.sources.feed import Feed
-from holdfast_cluster.sources.progress import STALL_SECONDS, Progress, Reporter
+from holdfast_cluster.programs.sources import progress as progress_module
+from holdfast_cluster.programs.sources.feed import Feed
+from holdfast_cluster.programs.sources.progress import STALL_SECONDS, Progress, Reporter
 from holdfast_proto import ingress_pb2 as pb
 from tests.cluster.sources.fake_node import Node
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from holdfast_cluster.security.caller import Caller
-from holdfast_cluster.sql.scan.pages import Filter, value_test
-from holdfast_cluster.sql.visibility import Visibility
+from holdfast_cluster.administration.sql.scan.pages import Filter, value_test
+from holdfast_cluster.administration.sql.visibility import Visibility
+from holdfast_cluster.core.security.caller import Caller
 
 TABLE = "sys_invocation"
 ROW = {"id": "inv_1", "target_service_name": "shop", "status": "completed", "completion_failure": "[418] m"}

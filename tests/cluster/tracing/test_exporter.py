@@ -6,9 +6,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from holdfast_cluster.tracing import exporter as module
-from holdfast_cluster.tracing.exporter import Exporter
-from holdfast_cluster.tracing.otel import TracingOptions
+from holdfast_cluster.core.tracing import exporter as module
+from holdfast_cluster.core.tracing.exporter import Exporter
+from holdfast_cluster.core.tracing.otel import TracingOptions
 from holdfast_partition_processor.model.trace import INTERNAL, Span, SpanEvent, TraceContext
 from tests.waiting import eventually
 

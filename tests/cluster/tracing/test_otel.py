@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from holdfast_cluster.ingress.spans import IngressTracing
-from holdfast_cluster.tracing.otel import TracingOptions, from_environment
-from holdfast_cluster.tracing.sampler import Sampler
+from holdfast_cluster.core.ingress.spans import IngressTracing
+from holdfast_cluster.core.tracing.otel import TracingOptions, from_environment
+from holdfast_cluster.core.tracing.sampler import Sampler
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_partition_processor.model.trace import Span, TraceContext, context_headers, context_of
 from holdfast_proto.framing import MessageType, encode_frame

@@ -1,7 +1,6 @@
 """``python -m tests.programs.pairs``: run random scenarios in which features meet, and check the manual's promises.
 
-Prints in how many calls each pair of features met. Fails if a promise is broken, or if a pair never met. To try another
-release, export its five source folders and put them first on PYTHONPATH.
+Prints in how many calls each pair of features met. Fails if a promise is broken, or if a pair never met.
 """
 
 from __future__ import annotations

@@ -25,14 +25,14 @@ from holdfast import Client, Codec
 from holdfast.testing._app import UNAVAILABLE, EngineApp
 from holdfast.testing._driver import EngineConnection, EngineFailed
 from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES, EngineNode
-from holdfast_cluster.admin.limits import set_limit
-from holdfast_cluster.admin.schedules.management import ScheduleAdmin
-from holdfast_cluster.http.message import Request
-from holdfast_cluster.ingress.grpc_api import GrpcIngress
-from holdfast_cluster.ingress.http_api import IngressHttp
-from holdfast_cluster.ingress.id_generator import IdGenerator
-from holdfast_cluster.ingress.ingress import Ingress, IngressOptions
-from holdfast_cluster.routing.router import Router
+from holdfast_cluster.administration.admin.limits import set_limit
+from holdfast_cluster.administration.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.core.http.message import Request
+from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
+from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.ingress.id_generator import IdGenerator
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
 from holdfast_log.simulated_disk import SimulatedDisk

@@ -14,7 +14,7 @@ from typing import Any
 
 from holdfast import Handler, Service, saga
 from holdfast.testing import Engine
-from holdfast_cluster.admin.invocations.view import invocation_detail
+from holdfast_cluster.administration.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id

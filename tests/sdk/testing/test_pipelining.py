@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject, _session
+from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject
+from holdfast._serving import session
 from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
@@ -145,7 +146,7 @@ async def test_slow_handlers_do_not_hold_up_the_answers_ahead_of_them():
 
 
 async def test_an_app_that_does_not_offer_pipelining_gets_one_call_at_a_time(monkeypatch):
-    monkeypatch.setattr(_session, "LIMITS", replace(_session.LIMITS, pipelines=False))
+    monkeypatch.setattr(session, "LIMITS", replace(session.LIMITS, pipelines=False))
     account = Account()
     async with Engine([account.service], replay="never") as engine:
         calls = await account.queue(engine, "a wait", "b")

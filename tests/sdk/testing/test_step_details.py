@@ -6,8 +6,8 @@ import pytest
 
 from holdfast import TerminalError, UsageError, set_step_details
 from holdfast.testing import Engine, HandlerFailed
+from holdfast_cluster.administration.rest.insight import _entry
 from holdfast_cluster.cli.invocations.timeline import show_detail
-from holdfast_cluster.rest.insight import _entry
 from tests.sdk.testing.step_tools import detail_of
 from tests.sdk.testing.test_codec import Scrambled
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, serving, start

@@ -14,11 +14,11 @@ from unittest.mock import patch
 
 import msgspec
 
-from holdfast_cluster.backup import cloud_store, recorder, snapshot_sources, threads
-from holdfast_cluster.backup.node_backup import NodeBackup
-from holdfast_cluster.backup.recorder import Answer, Inquiry
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.loading import load
+from holdfast_cluster.core.backup import cloud_store, recorder, snapshot_sources, threads
+from holdfast_cluster.core.backup.node_backup import NodeBackup
+from holdfast_cluster.core.backup.recorder import Answer, Inquiry
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.loading import load
 from holdfast_log.simulation.process import Process
 from holdfast_partition_processor.model.tables import ALL_TABLES
 from holdfast_partition_processor.simulation.components import CLUSTER, NodeComponents

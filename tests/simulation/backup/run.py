@@ -26,10 +26,10 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 from unittest.mock import patch
 
-from holdfast_cluster.backup.archive import Archive, open_store
-from holdfast_cluster.backup.object_store import BackupError
-from holdfast_cluster.backup.record import Record, newest_record
-from holdfast_cluster.backup.restore import NotRestorable, restore
+from holdfast_cluster.core.backup.archive import Archive, open_store
+from holdfast_cluster.core.backup.object_store import BackupError
+from holdfast_cluster.core.backup.record import Record, newest_record
+from holdfast_cluster.core.backup.restore import NotRestorable, restore
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.types import Entry, EntryKind
 from holdfast_partition_processor.leader import outbox

@@ -4,8 +4,8 @@ import base64
 
 import pytest
 
-from holdfast_cluster.backup.archive import open_store
-from holdfast_cluster.backup.object_store import StoreUnavailable
+from holdfast_cluster.core.backup.archive import open_store
+from holdfast_cluster.core.backup.object_store import StoreUnavailable
 from tests.cluster.backup.site import Site, flush, write
 
 pytestmark = pytest.mark.slow

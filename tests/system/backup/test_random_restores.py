@@ -8,7 +8,7 @@ import time
 import pytest
 
 from examples.demo.cluster import serving
-from holdfast_cluster.backup.log_reader import format_time
+from holdfast_cluster.core.backup.log_reader import format_time
 from tests.durations import short_and_long
 from tests.system.backup.books import holdfast, now_ms, poll, restore_and_audit, stall, transfers, wait_for_more
 from tests.waiting import eventually

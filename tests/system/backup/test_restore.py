@@ -9,7 +9,7 @@ import pytest
 
 from examples.demo.cluster import Machine, serving
 from holdfast.log import SyncLogClient
-from holdfast_cluster.backup.log_reader import format_time
+from holdfast_cluster.core.backup.log_reader import format_time
 from tests.system.backup.books import (
     SECONDS_MAX,
     holdfast,

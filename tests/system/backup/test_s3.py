@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from holdfast_cluster.backup import snapshot_sources
-from holdfast_cluster.backup.archive import open_store
-from holdfast_cluster.backup.object_store import BadObject, StoreUnavailable
+from holdfast_cluster.core.backup import snapshot_sources
+from holdfast_cluster.core.backup.archive import open_store
+from holdfast_cluster.core.backup.object_store import BadObject, StoreUnavailable
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.system.backup.faulty_proxy import Fault, faulty_proxy
 

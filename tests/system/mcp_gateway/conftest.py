@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from holdfast import Client, Credentials
-from holdfast_cluster.security.tokens import digest, make_token
+from holdfast_cluster.core.security.tokens import digest, make_token
 from tests.cluster.real_node import RealNode, start_node
 from tests.system.mcp_gateway.gateways import APP, HttpGateway, RawClient
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from holdfast_cluster.mcp import tasks
+from holdfast_cluster.programs.mcp import tasks
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto.framing import MessageType
 

@@ -4,8 +4,8 @@ import httpx
 import pytest
 from starlette.datastructures import Headers
 
-from holdfast_cluster.mcp.authorization import Authorizer
-from holdfast_cluster.security.tokens import Tokens
+from holdfast_cluster.core.security.tokens import Tokens
+from holdfast_cluster.programs.mcp.authorization import Authorizer
 from tests.cluster.security.fake_provider import fake_provider, write_sign_on
 from tests.system.mcp_gateway.gateways import HttpGateway, RawClient
 from tests.waiting import SECONDS_MAX

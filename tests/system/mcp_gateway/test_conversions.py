@@ -16,13 +16,13 @@ from holdfast import Context, DefinitionError, Service, VirtualObject
 from holdfast.discovery import manifest
 from holdfast.serde import schema_text, serde_for
 from holdfast_cluster.cli.main import cli
-from holdfast_cluster.mcp import schemas
-from holdfast_cluster.mcp.blocking_call import parse_request_state
-from holdfast_cluster.mcp.catalog import page_of
-from holdfast_cluster.mcp.forms import Form
-from holdfast_cluster.mcp.schemas import InvalidInput
-from holdfast_cluster.mcp.tasks import UnknownTask
-from holdfast_cluster.mcp.tools import Output, Tool, offered_name, service_of
+from holdfast_cluster.programs.mcp import schemas
+from holdfast_cluster.programs.mcp.blocking_call import parse_request_state
+from holdfast_cluster.programs.mcp.catalog import page_of
+from holdfast_cluster.programs.mcp.forms import Form
+from holdfast_cluster.programs.mcp.schemas import InvalidInput
+from holdfast_cluster.programs.mcp.tasks import UnknownTask
+from holdfast_cluster.programs.mcp.tools import Output, Tool, offered_name, service_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.questions import Question
 

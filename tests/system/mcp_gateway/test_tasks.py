@@ -12,7 +12,7 @@ import trustme
 
 from examples.demo.processes import ROOT
 from holdfast.codec import MARK, decode
-from holdfast_cluster.mcp.http import BODY_BYTES_MAX
+from holdfast_cluster.programs.mcp.http import BODY_BYTES_MAX
 from tests.system.mcp_gateway.app import codec
 from tests.system.mcp_gateway.gateways import APP, HOLDFAST, HttpGateway, RawClient, invocation_of, tagged
 from tests.waiting import SECONDS_MAX

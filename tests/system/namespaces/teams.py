@@ -13,8 +13,8 @@ from uuid import uuid4
 
 from examples.demo.processes import Process
 from holdfast import Credentials, IngressError, SyncClient, TerminalError
-from holdfast_cluster.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
-from holdfast_cluster.security.tokens import make_token
+from holdfast_cluster.core.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
+from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.security.tenants import Response, entry, http
 from tests.system.namespaces import app

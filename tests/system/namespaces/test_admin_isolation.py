@@ -20,10 +20,10 @@ import pytest
 
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import Process
-from holdfast_cluster.admin.servicer import OPERATIONS
-from holdfast_cluster.rest.dispatch import ROUTES
-from holdfast_cluster.security.tokens import make_token
-from holdfast_cluster.sql.columns import COLUMNS
+from holdfast_cluster.administration.admin.servicer import OPERATIONS
+from holdfast_cluster.administration.rest.dispatch import ROUTES
+from holdfast_cluster.administration.sql.columns import COLUMNS
+from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2_grpc import AdminStub
 from holdfast_proto.namespaces import SEPARATOR

@@ -12,8 +12,8 @@ import pytest
 
 from examples.demo.processes import Process, free_ports
 from holdfast import Credentials, IngressError, SyncClient
-from holdfast_cluster.sources.cluster_client import ClusterClient
-from holdfast_cluster.sources.feed import Blocker
+from holdfast_cluster.programs.sources.cluster_client import ClusterClient
+from holdfast_cluster.programs.sources.feed import Blocker
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.security.tenants import http
 from tests.system import releases

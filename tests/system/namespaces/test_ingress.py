@@ -13,7 +13,7 @@ import pytest
 
 from holdfast import Credentials, DefinitionError, Endpoint, IngressError, SyncClient
 from holdfast.discovery import manifest
-from holdfast_cluster.ingress import routes
+from holdfast_cluster.core.ingress import routes
 from holdfast_proto import endpoint_pb2, worker_pb2, workers
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import SEPARATOR, qualify

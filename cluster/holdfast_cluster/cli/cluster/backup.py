@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.administration.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType, format_span, now_ms
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
@@ -133,11 +133,11 @@ def verify(
 
 
 def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bool, as_json: bool) -> None:
-    from holdfast_cluster.backup.object_store import StoreUnavailable
-    from holdfast_cluster.backup.record import add_failed_verification, add_verification, read_contents
-    from holdfast_cluster.backup.verification import bad_objects, missing_end
     from holdfast_cluster.cli.common.output import Progress
     from holdfast_cluster.cli.node.restore import find_archive, print_groups, reporting_errors, result_document, try_out
+    from holdfast_cluster.core.backup.object_store import StoreUnavailable
+    from holdfast_cluster.core.backup.record import add_failed_verification, add_verification, read_contents
+    from holdfast_cluster.core.backup.verification import bad_objects, missing_end
 
     started_ms = now_ms()
     live: list[admin_pb2.BackupGroup] = []
@@ -189,7 +189,7 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
 
 def _note(write: Callable[[], None]) -> bool:
     """Write the result of a verification into the archive, and return whether that was possible."""
-    from holdfast_cluster.backup.object_store import BackupError
+    from holdfast_cluster.core.backup.object_store import BackupError
 
     try:
         write()

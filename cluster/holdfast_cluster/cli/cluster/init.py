@@ -14,9 +14,9 @@ from pathlib import Path
 
 from holdfast_cluster.cli.cluster.local import FABRIC_OFFSET
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-from holdfast_cluster.config.config import FABRIC_PORT, Config
-from holdfast_cluster.config.loading import ConfigError, load
-from holdfast_cluster.config.rules import is_loopback
+from holdfast_cluster.core.config.config import FABRIC_PORT, Config
+from holdfast_cluster.core.config.loading import ConfigError, load
+from holdfast_cluster.core.config.rules import is_loopback
 
 NODE_PATTERN = re.compile(r"([^\s=,]+)=([^\s=,]+?)(?::([0-9]+))?")
 SECRETS_DIR = "/etc/holdfast"

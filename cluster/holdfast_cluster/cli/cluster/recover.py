@@ -21,8 +21,8 @@ from holdfast_cluster.cli.common.output import Progress, print_json, print_table
 from holdfast_proto.identifiers import encode_invocation_id
 
 if TYPE_CHECKING:
-    from holdfast_cluster.config.config import Config
-    from holdfast_cluster.recovery.rebuild import Recovered
+    from holdfast_cluster.core.config.config import Config
+    from holdfast_cluster.core.recovery.rebuild import Recovered
     from holdfast_partition_processor.machine.repair import Repairs
 
 MAY_BE_LOST = """
@@ -77,8 +77,8 @@ def recover(
 
     from holdfast_cluster.cli.node.config import load_config
     from holdfast_cluster.cli.node.restore import shown_or_logged
-    from holdfast_cluster.recovery.rebuild import check_not_replaced, check_settings, rebuild, retire
-    from holdfast_cluster.recovery.survivors import open_survivors
+    from holdfast_cluster.core.recovery.rebuild import check_not_replaced, check_settings, rebuild, retire
+    from holdfast_cluster.core.recovery.survivors import open_survivors
     from holdfast_log.node.founding import check_empty, new_directory
     from holdfast_log.node.succession import SUCCESSOR
 
@@ -145,7 +145,7 @@ def _check_partitions(partitions: int, wanted: int) -> None:
 
 @contextmanager
 def _reporting_errors() -> Iterator[None]:
-    from holdfast_cluster.recovery.survivors import RecoveryRefused
+    from holdfast_cluster.core.recovery.survivors import RecoveryRefused
     from holdfast_log.types import LogError
     from holdfast_partition_processor.model.log_encoding import UnknownCommand
     from holdfast_partition_processor.tables.errors import StoreError
@@ -157,7 +157,7 @@ def _reporting_errors() -> Iterator[None]:
 
 
 def _print_findings(recovered: Recovered, *, repartitions: bool) -> None:
-    from holdfast_cluster.admin.display import format_time
+    from holdfast_cluster.administration.admin.display import format_time
 
     for warning in recovered.warnings:
         click.echo(printable(f"warning: {warning}"), err=True)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.administration.admin.documents import document_of
 from holdfast_cluster.cli.cluster.backup import summary as backup_summary
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import format_span, now_ms
@@ -61,7 +61,7 @@ def status(address: str, as_json: bool) -> None:
 
 
 def _print_status(response: admin_pb2.StatusResponse) -> None:
-    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
+    from holdfast_cluster.core.metrics.problem_messages import describe_trouble, remedy
     from holdfast_proto import admin_pb2
 
     troubles = [each for each in response.troubles if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
@@ -116,7 +116,7 @@ def _fail_if_stranded(troubles: Sequence[admin_pb2.Trouble]) -> None:
 
 
 def _print_troubles(troubles: Sequence[admin_pb2.Trouble]) -> None:
-    from holdfast_cluster.metrics.problem_messages import describe_trouble, remedy
+    from holdfast_cluster.core.metrics.problem_messages import describe_trouble, remedy
 
     for trouble in troubles:
         click.echo(printable(f"  {describe_trouble(trouble)}"))

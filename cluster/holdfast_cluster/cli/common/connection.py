@@ -95,7 +95,7 @@ def connect(address: str, *, anonymous: bool = False) -> Iterator[Connection]:
     """
     import grpc
 
-    from holdfast_cluster.security.caller import CLI_AGENT
+    from holdfast_cluster.core.security.caller import CLI_AGENT
 
     options = [
         ("grpc.primary_user_agent", CLI_AGENT),

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
-from holdfast_cluster.security.private_files import open_private, write_private
-from holdfast_cluster.security.sign_on.oauth import Client, Issued, ProviderApi, ProviderUnavailable, SignOnFailed
+from holdfast_cluster.core.security.private_files import open_private, write_private
+from holdfast_cluster.core.security.sign_on.oauth import Client, Issued, ProviderApi, ProviderUnavailable, SignOnFailed
 
 RENEWAL_MARGIN_SECONDS = 30
 """A token is renewed this long before it expires, because the node's clock may be ahead."""

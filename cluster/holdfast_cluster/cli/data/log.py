@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from holdfast_cluster.admin.documents import value_of
+from holdfast_cluster.administration.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, connect, failure_of
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed
@@ -386,7 +386,7 @@ class LogConnection:
 
 def _details(error: Any) -> tuple[str, str]:
     """Return the kind of the `LogError` in a gRPC error, and the leader's address if it includes one."""
-    from holdfast_cluster.public_log.errors import DETAILS_METADATA
+    from holdfast_cluster.core.public_log.errors import DETAILS_METADATA
     from holdfast_proto import log_pb2
 
     details: log_pb2.LogError = log_pb2.LogError()

@@ -30,10 +30,10 @@ from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, user_cod
 from holdfast_cluster.cli.dev.app_process import LISTEN_SECONDS_MAX, AppProcess, AppTarget
 from holdfast_cluster.cli.dev.file_watcher import watch
 from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
-from holdfast_cluster.config.config import GRPC_PORT, Config
+from holdfast_cluster.core.config.config import GRPC_PORT, Config
+from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.start_failure import describe_start_failure
-from holdfast_cluster.routing.admin_error import AdminError
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation
@@ -315,7 +315,7 @@ def main(config: Config, target: AppTarget, report: Callable[[str], None]) -> No
     """Run `run_dev` on a new event loop."""
     import uvloop
 
-    from holdfast_cluster.config.log_format import set_up_logging
+    from holdfast_cluster.core.config.log_format import set_up_logging
     from holdfast_cluster.node.server import tune_interpreter
 
     set_up_logging(config.logging, config.node.name)

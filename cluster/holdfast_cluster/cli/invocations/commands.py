@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import click
 
-from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.administration.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import Metadata, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
 from holdfast_cluster.cli.common.durations import format_span, now_ms
@@ -450,8 +450,8 @@ def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:
     try:
         return rpc(())
     except CommandFailed as error:
-        from holdfast_cluster.routing.ingress_error import IS_PRIVATE
-        from holdfast_cluster.security.guards import OPERATOR_METADATA
+        from holdfast_cluster.core.routing.ingress_error import IS_PRIVATE
+        from holdfast_cluster.core.security.guards import OPERATOR_METADATA
 
         if IS_PRIVATE not in error.message:
             raise

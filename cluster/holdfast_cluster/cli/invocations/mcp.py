@@ -28,9 +28,9 @@ from holdfast_proto.text import Unreadable, file_path, host_port
 
 if TYPE_CHECKING:
     from holdfast.codec import Codec
-    from holdfast_cluster.mcp.authorization import ProtectedResource
-    from holdfast_cluster.mcp.clients import Limits
-    from holdfast_cluster.mcp.node_client import NodeClient
+    from holdfast_cluster.programs.mcp.authorization import ProtectedResource
+    from holdfast_cluster.programs.mcp.clients import Limits
+    from holdfast_cluster.programs.mcp.node_client import NodeClient
 
 logger = logging.getLogger(__name__)
 
@@ -94,8 +94,8 @@ def mcp(
         raise CommandFailed(f"--{given[0].replace('_', '-')} has no effect without --http", USAGE)
     _check_package()
     from holdfast._client.credentials import Credentials
-    from holdfast_cluster.mcp.node_client import NodeClient
-    from holdfast_cluster.mcp.stdio import serve_stdio
+    from holdfast_cluster.programs.mcp.node_client import NodeClient
+    from holdfast_cluster.programs.mcp.stdio import serve_stdio
 
     limits = _limits(wait_s, max_result)
     environment = credential_environment()
@@ -119,17 +119,17 @@ def _check_package() -> None:
         raise CommandFailed(f"this command needs additional packages: {install_hint('mcp')}", USAGE)
     try:
         with checked_framework("holdfast mcp", "mcp"):
-            from holdfast_cluster.mcp.compatibility import check_names
+            from holdfast_cluster.programs.mcp.compatibility import check_names
 
             check_names()
             for transport in ("stdio", "http"):
-                import_module(f"holdfast_cluster.mcp.{transport}")
+                import_module(f"holdfast_cluster.programs.mcp.{transport}")
     except ImportError as error:
         raise CommandFailed(str(error), USAGE) from None
 
 
 def _limits(wait_s: float | None, max_result: str | None) -> Limits:
-    from holdfast_cluster.mcp.clients import Limits
+    from holdfast_cluster.programs.mcp.clients import Limits
 
     if wait_s is not None and wait_s <= 0:
         raise CommandFailed("--wait must be above zero", USAGE)
@@ -143,8 +143,8 @@ def _limits(wait_s: float | None, max_result: str | None) -> Limits:
 
 
 def _set_up_logging(level: str) -> None:
-    from holdfast_cluster.config.config import LoggingConfig
-    from holdfast_cluster.config.log_format import set_up_logging
+    from holdfast_cluster.core.config.config import LoggingConfig
+    from holdfast_cluster.core.config.log_format import set_up_logging
 
     set_up_logging(LoggingConfig(level=level), "")  # type: ignore[arg-type]  # click has checked it
     for library in ("mcp", "uvicorn", "sse_starlette"):  # At lower levels they log whole messages, and session ids.
@@ -169,9 +169,9 @@ def _prepare_http(
     sign_on: str | None, url: str | None, audience: str | None,
 ) -> Coroutine[Any, Any, None]:  # fmt: skip
     """Check the options, bind the port, and return the coroutine that serves it. Raises CommandFailed, OSError."""
-    from holdfast_cluster.config.rules import is_loopback
-    from holdfast_cluster.mcp.http import HttpOptions, serve_http
-    from holdfast_cluster.security.tokens import Tokens
+    from holdfast_cluster.core.config.rules import is_loopback
+    from holdfast_cluster.core.security.tokens import Tokens
+    from holdfast_cluster.programs.mcp.http import HttpOptions, serve_http
     from holdfast_log.runtime.tls import Tls, TlsFiles
 
     with_host = f"{DEFAULT_HOST}:{address}" if address.isdecimal() else address
@@ -211,9 +211,9 @@ def _prepare_http(
 
 
 def _resource(sign_on: str | None, url: str | None, audience: str | None) -> ProtectedResource | None:
-    from holdfast_cluster.mcp.authorization import ProtectedResource
-    from holdfast_cluster.security.security import open_provider
-    from holdfast_cluster.security.sign_on.oauth import SignOnFailed, check_url
+    from holdfast_cluster.core.security.security import open_provider
+    from holdfast_cluster.core.security.sign_on.oauth import SignOnFailed, check_url
+    from holdfast_cluster.programs.mcp.authorization import ProtectedResource
 
     if sign_on is None or url is None:
         if sign_on or url or audience:

@@ -8,8 +8,8 @@ import click
 
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.output import print_json, print_table
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.loading import ConfigError, describe, load
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.loading import ConfigError, describe, load
 
 
 @click.command()

@@ -26,7 +26,13 @@ from holdfast_cluster.cli.common.options import (
     timeout_option,
 )
 from holdfast_cluster.cli.common.output import print_json, printable
-from holdfast_cluster.security.sign_on.oauth import Client, CodeFlow, ProviderApi, ProviderUnavailable, SignOnFailed
+from holdfast_cluster.core.security.sign_on.oauth import (
+    Client,
+    CodeFlow,
+    ProviderApi,
+    ProviderUnavailable,
+    SignOnFailed,
+)
 
 CALLBACK_PATH = "/callback"
 
@@ -118,7 +124,7 @@ def _refusal(address: str, token: str | None) -> tuple[str, bytes] | None:
     """Return the node's reason and challenge if it asks the holder of ``token`` to sign in."""
     import grpc
 
-    from holdfast_cluster.security.guards import SIGN_ON_METADATA
+    from holdfast_cluster.core.security.guards import SIGN_ON_METADATA
 
     with connect(address, anonymous=True) as node:
         # Every kind of node has this method, and answers it without a quorum.

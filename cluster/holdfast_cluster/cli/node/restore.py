@@ -16,22 +16,22 @@ from typing import Any
 
 import click
 
-from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.backup.archive import Archive, open_store
-from holdfast_cluster.backup.log_reader import format_time
-from holdfast_cluster.backup.object_store import BackupError
-from holdfast_cluster.backup.record import read_contents
-from holdfast_cluster.backup.repartition import count_problem
-from holdfast_cluster.backup.restore import Restored
-from holdfast_cluster.backup.restore import restore as restore_archive
+from holdfast_cluster.administration.admin.documents import document_of
 from holdfast_cluster.cli.common.durations import WhenType, now_ms
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
 from holdfast_cluster.cli.node.config import load_config
-from holdfast_cluster.config.backup_url import tidy_backup_url
-from holdfast_cluster.config.config import Config, LogConfig, NodeConfig
-from holdfast_cluster.config.rules import parse_members
+from holdfast_cluster.core.backup.archive import Archive, open_store
+from holdfast_cluster.core.backup.log_reader import format_time
+from holdfast_cluster.core.backup.object_store import BackupError
+from holdfast_cluster.core.backup.record import read_contents
+from holdfast_cluster.core.backup.repartition import count_problem
+from holdfast_cluster.core.backup.restore import Restored
+from holdfast_cluster.core.backup.restore import restore as restore_archive
+from holdfast_cluster.core.config.backup_url import tidy_backup_url
+from holdfast_cluster.core.config.config import Config, LogConfig, NodeConfig
+from holdfast_cluster.core.config.rules import parse_members
 from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError

@@ -10,7 +10,7 @@ import click
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
-from holdfast_cluster.security.permissions import ROLES
+from holdfast_cluster.core.security.permissions import ROLES
 
 
 @click.command()
@@ -66,7 +66,7 @@ def token(
       holdfast token billing --role worker --service invoices --service 'billing.*'
     """
     from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
-    from holdfast_cluster.security.tokens import (
+    from holdfast_cluster.core.security.tokens import (
         NAME,
         BadEntry,
         TokensError,

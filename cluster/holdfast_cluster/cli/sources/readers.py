@@ -14,8 +14,8 @@ from holdfast_proto.installation import install_hint
 from holdfast_proto.text import Unreadable, file_path, host_port, read
 
 if TYPE_CHECKING:
-    from holdfast_cluster.sources.cluster_client import ClusterClient
-    from holdfast_cluster.sources.process import Source
+    from holdfast_cluster.programs.sources.cluster_client import ClusterClient
+    from holdfast_cluster.programs.sources.process import Source
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,11 +40,11 @@ def run_source(
 ) -> None:
     """Run a source until the process is asked to stop."""
     from holdfast._client.credentials import Credentials
-    from holdfast_cluster.config.config import LoggingConfig
-    from holdfast_cluster.config.log_format import set_up_logging
-    from holdfast_cluster.sources.cluster_client import ClusterClient
-    from holdfast_cluster.sources.feed import SourceStopped
-    from holdfast_cluster.sources.process import main
+    from holdfast_cluster.core.config.config import LoggingConfig
+    from holdfast_cluster.core.config.log_format import set_up_logging
+    from holdfast_cluster.programs.sources.cluster_client import ClusterClient
+    from holdfast_cluster.programs.sources.feed import SourceStopped
+    from holdfast_cluster.programs.sources.process import main
 
     set_up_logging(LoggingConfig(level=log_level.lower()), "")  # type: ignore[arg-type]  # click has checked it
     environment = credential_environment()
@@ -84,8 +84,8 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     """
     if find_spec("confluent_kafka") is None:
         _fail_for_missing_extra("kafka")
-    from holdfast_cluster.sources.kafka.subscription import Plan, read_plan
-    from holdfast_cluster.sources.process import Subscriptions
+    from holdfast_cluster.core.config.kafka_subscription import Plan, read_plan
+    from holdfast_cluster.programs.sources.process import Subscriptions
 
     plan = Plan({}, ())
     if config_file is not None:
@@ -131,8 +131,8 @@ def outbox(database: str | None, sql: str | None, address: str, metrics: str | N
         raise CommandFailed("name a DATABASE, or set DATABASE_URL", USAGE)
     if "postgres" in database.partition("://")[0] and find_spec("psycopg") is None:
         _fail_for_missing_extra("postgres")
-    from holdfast_cluster.sources.outbox.reader import OutboxReader
-    from holdfast_cluster.sources.outbox.table import table_of
+    from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
+    from holdfast_cluster.programs.sources.outbox.table import table_of
 
     try:
         table = table_of(database)

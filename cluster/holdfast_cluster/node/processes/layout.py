@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.rules import parse_members
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.rules import parse_members
 from holdfast_log.types import process_name
 from holdfast_proto.text import format_address
 

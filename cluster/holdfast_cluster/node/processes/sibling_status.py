@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from holdfast_cluster.admin.listener import LEADING, NodeStatus, ServerReadiness
-from holdfast_cluster.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
-from holdfast_cluster.admin.node_requests import NodeRequests
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.metrics.catalog import PROCESS_UP, Reading
+from holdfast_cluster.administration.admin.listener import LEADING, NodeStatus, ServerReadiness
+from holdfast_cluster.administration.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
+from holdfast_cluster.administration.admin.node_requests import NodeRequests
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.metrics.catalog import PROCESS_UP, Reading
+from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
-from holdfast_cluster.routing.admin_error import AdminError
 
 Readiness = tuple[bool, dict[str, str], list[str]]
 """Whether a process is ready, its role in each partition, and its write problems."""
@@ -55,7 +55,7 @@ class SiblingStatus:
         return ServerReadiness(set(states.values()) == {"ready"}, by_number, problems, states)
 
     async def metrics_page(self) -> bytes:
-        from holdfast_cluster.metrics.metrics import merge_pages  # Imported on first use, to speed up the start.
+        from holdfast_cluster.core.metrics.metrics import merge_pages  # Imported on first use, to speed up the start.
 
         responses = await self._ask_siblings(METRICS, METRICS_SECONDS_MAX)
         numbers = self._process.layout.siblings
@@ -67,7 +67,7 @@ class SiblingStatus:
         return (*self._node.readiness(), self._node.write_problems())
 
     async def _own_page(self, more: list[Reading]) -> bytes:
-        from holdfast_cluster.metrics.metrics import page
+        from holdfast_cluster.core.metrics.metrics import page
 
         return await asyncio.to_thread(page, [*self._node.readings(), *more], str(self._process.layout.number))
 

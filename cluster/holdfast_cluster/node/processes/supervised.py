@@ -12,8 +12,8 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 
-from holdfast_cluster.coordination.coordination import Coordination
-from holdfast_cluster.coordination.metadata import NodeState
+from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.node.processes.layout import ProcessLayout, Report, stored_processes
 from holdfast_log.node.log_node import LogNode
 

@@ -22,8 +22,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.config.config import Config
-from holdfast_cluster.config.log_format import set_up_logging
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.config.log_format import set_up_logging
 from holdfast_cluster.node.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RETIRED
 from holdfast_cluster.node.processes.layout import ProcessLayout, Report, processes_directory, stored_processes
 from holdfast_cluster.node.start_failure import cannot_listen, describe_start_failure

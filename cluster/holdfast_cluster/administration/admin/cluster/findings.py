@@ -1,0 +1,216 @@
+"""Derives *findings* from a cluster's status: the notes, warnings and errors that `holdfast cluster status` prints.
+
+Each describes a problem and what is being done about it. A node is *silent* while the controller (the node that plans
+the placement) is not connected to it.
+
+A partition's ``going_on`` describes the placement change in progress, if any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+
+from holdfast_cluster.core.metrics.problem_messages import describe_trouble, remedy
+from holdfast_log.types import server_of
+from holdfast_proto import admin_pb2 as pb
+
+NOTE, WARNING, ERROR = pb.Finding.NOTE, pb.Finding.WARNING, pb.Finding.ERROR
+LAG_ENTRIES_MIN = 1_000
+"""A smaller lag is normal under load, and is not reported."""
+LISTED_MAX = 8
+
+
+def findings(
+    status: pb.ClusterStatus,
+    *,
+    now_ms: int,
+    replace_after_ms: int,
+    seen_by: Mapping[str, str],
+    joining: Sequence[str] = (),
+) -> list[pb.Finding]:
+    """Return the findings about nodes and partitions, the most severe first.
+
+    Args:
+        replace_after_ms: How long a node must be silent before its replicas are rebuilt on other nodes.
+        seen_by: For each node that is not connected to the controller, a node that it is connected to.
+        joining: The nodes that are connected but are not members yet.
+    """
+    found = [
+        *_coordination(status),
+        *(finding for node in status.nodes for finding in _node(status, node, now_ms, replace_after_ms)),
+        *(_disconnected_from_controller(status, node, by) for node, by in seen_by.items()),
+        *(pb.Finding(severity=WARNING, message=f"{node} is connected but has not joined yet") for node in joining),
+        *_partitions(status),
+        *_replication(status),
+        *_idle_processes(status),
+    ]
+    return sorted(found, key=lambda finding: -finding.severity)
+
+
+def trouble_findings(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Finding]:
+    """Convert the problems of invocations, endpoints, sources and schedules to findings."""
+    for trouble in troubles:
+        is_by_policy = trouble.kind in (pb.Trouble.SCHEDULE_SKIPPED, pb.Trouble.SCHEDULE_MISSED, pb.Trouble.LIMIT_STUCK)
+        yield pb.Finding(
+            severity=NOTE if is_by_policy else WARNING, message=f"{describe_trouble(trouble)}; {remedy(trouble)}"
+        )
+
+
+def backup_findings(backup: pb.BackupStatus) -> Iterator[pb.Finding]:
+    if backup.problem:
+        yield pb.Finding(
+            severity=ERROR, message=f"the backup is failing: {backup.problem}; see `holdfast backup status`"
+        )
+
+
+def unresponsive_findings(silent: Iterable[str], alive: Container[str]) -> Iterator[pb.Finding]:
+    """Report the nodes that count as alive but did not send their problems; `findings` covers the dead ones."""
+    if names := _names(name for name in silent if name in alive):
+        what = f"{names} did not respond in time and may be overloaded or hung"
+        yield pb.Finding(severity=WARNING, message=f"{what}; problems that occur only there are not shown")
+
+
+def _coordination(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
+    if not status.controller:
+        calls = "calls work, but " if all(partition.leader for partition in status.partitions) else ""
+        what = f"no node coordinates the cluster at present: {calls}no partition is moved or rebuilt"
+        yield pb.Finding(severity=ERROR, message=f"{what}; most of the founding nodes must be up")
+
+
+def _disconnected_from_controller(status: pb.ClusterStatus, node: str, seen_by: str) -> pb.Finding:
+    what = f"{node} is not connected with {status.controller or 'the node'}, which coordinates, but with {seen_by}"
+    return pb.Finding(severity=WARNING, message=f"{what}: check the network between the first two")
+
+
+def _node(status: pb.ClusterStatus, node: pb.ClusterNode, now_ms: int, replace_after_ms: int) -> Iterator[pb.Finding]:
+    hosted = [
+        partition for partition in status.partitions if any(each.node == node.name for each in partition.replicas)
+    ]
+    if node.state == pb.ClusterNode.REMOVED:
+        return
+    if not (node.alive or node.fabric_address or node.since_ms):
+        yield pb.Finding(severity=NOTE, message=f"{node.name} may join: it has not been up yet")
+    elif not (node.alive or node.admin_address) and _is_reached(node, hosted):
+        yield pb.Finding(severity=NOTE, message=f"{node.name} is starting")
+    elif not (node.alive or node.since_ms):
+        yield pb.Finding(severity=WARNING, message=f"{node.name} can't be reached")
+    elif not node.alive:
+        yield _silent_node(node, hosted, now_ms, replace_after_ms, _other_active_machines(status, node))
+    elif node.state == pb.ClusterNode.DRAINING and hosted:
+        left = f"{_count(len(hosted), 'partition')} of {len(status.partitions)}"
+        yield pb.Finding(severity=NOTE, message=f"{node.name} is being drained: it still hosts {left}")
+    elif node.state == pb.ClusterNode.DRAINING and _is_drained_server(status, node.name):
+        what = f"{node.name} is drained and has no partitions left"
+        yield pb.Finding(severity=NOTE, message=f"{what}: stop it, then `holdfast cluster remove {node.name}`")
+
+
+def _is_drained_server(status: pb.ClusterStatus, name: str) -> bool:
+    hosts = {server_of(replica.node) for partition in status.partitions for replica in partition.replicas}
+    return name == server_of(name) and name not in hosts
+
+
+def _is_reached(node: pb.ClusterNode, hosted: Sequence[pb.Partition]) -> bool:
+    """Return whether a leader reaches the node. A founder's replicas work before it publishes its addresses."""
+    return any(each.node == node.name and each.alive for partition in hosted for each in partition.replicas)
+
+
+def _silent_node(
+    node: pb.ClusterNode, hosted: Sequence[pb.Partition], now_ms: int, replace_after_ms: int, others: int
+) -> pb.Finding:
+    silent_ms = max(0, now_ms - node.since_ms)
+    message = f"{node.name} has been silent for {_seconds(silent_ms)}"
+    if not hosted:
+        return pb.Finding(severity=WARNING, message=message)
+    # The controller and the leaders notice a node's loss or return at different times, so its own replica never counts.
+    alive = min(
+        sum(each.voter and each.alive and each.node != node.name for each in partition.replicas) for partition in hosted
+    )
+    voters = min(sum(each.voter for each in partition.replicas) for partition in hosted)
+    verb = "continues" if len(hosted) == 1 else "continue"
+    message += f"; its {_count(len(hosted), 'partition')} {verb} with {alive} of {voters} replicas"
+    if others < voters:
+        message += "; there is no other node to rebuild them on"
+    elif silent_ms < replace_after_ms:
+        message += f"; they are rebuilt elsewhere in {_seconds(replace_after_ms - silent_ms)}"
+    else:
+        message += "; they are being rebuilt elsewhere"
+    return pb.Finding(severity=WARNING, message=message)
+
+
+def count_active_machines(nodes: Iterable[pb.ClusterNode]) -> int:
+    """Return how many replicas of a partition these nodes can hold. Earlier releases report no machine."""
+    return len({node.machine or node.name for node in nodes if node.state == pb.ClusterNode.ACTIVE})
+
+
+def _other_active_machines(status: pb.ClusterStatus, node: pb.ClusterNode) -> int:
+    return count_active_machines(other for other in status.nodes if other.alive and other.name != node.name)
+
+
+def _partitions(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
+    silent = [node.name for node in status.nodes if not node.alive and node.state != pb.ClusterNode.REMOVED]
+    leaderless = [partition.partition for partition in status.partitions if not partition.leader]
+    if leaderless:
+        if silent:
+            why = f"; they continue when more of {_names(silent)} are back"
+        else:  # Only the controller detects silent nodes.
+            why = "; one is being elected" if status.controller else ""
+        what = (
+            f"partition {leaderless[0]} has"
+            if len(leaderless) == 1
+            else f"partitions {_names(map(str, leaderless))} have"
+        )
+        yield pb.Finding(severity=ERROR, message=f"{what} no leader, calls wait or are refused{why}")
+    for partition in status.partitions:
+        if partition.going_on:
+            yield pb.Finding(severity=NOTE, message=f"partition {partition.partition}: {partition.going_on}")
+            continue
+        for replica in partition.replicas:
+            if replica.alive and replica.lag >= LAG_ENTRIES_MIN:
+                behind = f"{replica.node} lacks {replica.lag:,} entries and is catching up"
+                yield pb.Finding(severity=NOTE, message=f"partition {partition.partition}: {behind}")
+
+
+def _replication(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
+    active = count_active_machines(status.nodes)
+    servers = {server_of(node.name) for node in status.nodes if node.state == pb.ClusterNode.ACTIVE}
+    if len(servers) > 1 and active < status.replication:
+        what = (
+            f"partitions are replicated on {_count(active, 'machine')}, not on {status.replication}: there are no more"
+        )
+        yield pb.Finding(severity=WARNING, message=f"{what}; start a node on another machine")
+    wanted = min(status.replication, active)
+    underreplicated = [
+        str(partition.partition)
+        for partition in status.partitions
+        if partition.leader and not partition.going_on and sum(each.voter for each in partition.replicas) < wanted
+    ]
+    if underreplicated:
+        which = (
+            f"partition {underreplicated[0]} has"
+            if len(underreplicated) == 1
+            else f"partitions {_names(underreplicated)} have"
+        )
+        yield pb.Finding(severity=WARNING, message=f"{which} fewer than {wanted} replicas, and none is being added yet")
+
+
+def _idle_processes(status: pb.ClusterStatus) -> Iterator[pb.Finding]:
+    active = [node.name for node in status.nodes if node.state == pb.ClusterNode.ACTIVE]
+    if len(active) > len(status.partitions) and any(name != server_of(name) for name in active):
+        what = f"the cluster has {len(active)} processes but only {_count(len(status.partitions), 'partition')}"
+        effect = "the others only follow and forward calls, so a lower node.processes may be as fast"
+        yield pb.Finding(severity=NOTE, message=f"{what}, each led by one process; {effect}")
+
+
+def _seconds(milliseconds: int) -> str:
+    seconds = milliseconds // 1_000
+    return f"{seconds} s" if seconds < 600 else f"{seconds // 60} minutes"
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number} {what}" if number == 1 else f"{number} {what}s"
+
+
+def _names(names: Iterable[str]) -> str:
+    listed = list(names)
+    more = len(listed) - LISTED_MAX
+    return ", ".join(listed[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")

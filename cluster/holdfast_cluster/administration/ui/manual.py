@@ -1,0 +1,89 @@
+"""Serves the manual to the web UI, which therefore needs no other host and always matches the node's version.
+
+A page is sent as a JSON tree of ``[tag, attributes, *children]`` elements and strings, because the UI parses no HTML.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from holdfast_cluster.core.http.message import JSON_TYPE, Responder
+
+if TYPE_CHECKING:
+    from markdown_it.tree import SyntaxTreeNode
+
+logger = logging.getLogger(__name__)
+
+_PACKAGED = Path(__file__).parent / "manual_pages"
+DIRECTORY = _PACKAGED if _PACKAGED.is_dir() else Path(__file__).parents[4] / "docs"
+"""The folder of the pages: in a wheel the copy that cluster/manual_hook.py has made, and otherwise the repository's."""
+CONTENTS = "contents"
+"""The name of the generated page that lists all others."""
+_HEADERS = JSON_TYPE + b"x-content-type-options: nosniff\r\ncache-control: no-cache\r\n"
+
+
+def serve_page(name: str, responder: Responder) -> None:
+    """Respond with a page. It is converted in a thread, because a long one would delay calls."""
+    if name != CONTENTS and name not in _files():
+        responder.respond(404, _HEADERS, b'{"message": "the manual has no such page"}')
+        return
+    asyncio.get_running_loop().run_in_executor(None, encoded_page, name).add_done_callback(partial(_respond, responder))
+
+
+def _respond(responder: Responder, converted: asyncio.Future[bytes]) -> None:
+    if converted.cancelled():
+        return
+    if (error := converted.exception()) is not None:
+        logger.error("a page of the manual can't be converted", exc_info=error)
+        responder.respond(500, _HEADERS, b'{"message": "internal error; the node\'s log has the details"}')
+    else:
+        responder.respond(200, _HEADERS, converted.result())
+
+
+@cache
+def _files() -> dict[str, Path]:
+    return {path.stem: path for path in DIRECTORY.glob("*.md")}
+
+
+@cache
+def encoded_page(name: str) -> bytes:
+    """Return the JSON list of a page's elements."""
+    from markdown_it import MarkdownIt  # Imported on first use, because most nodes never serve the manual.
+    from markdown_it.tree import SyntaxTreeNode
+
+    text = _contents() if name == CONTENTS else _files()[name].read_text(encoding="utf-8")
+    return json.dumps(_elements(SyntaxTreeNode(MarkdownIt().enable("table").parse(text)))).encode()
+
+
+def _contents() -> str:
+    titles = {name: path.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ") for name, path in _files().items()}
+    return "# Manual\n\n" + "".join(
+        f"* [{titles[name]}]({name}.md)\n" for name in sorted(titles, key=titles.__getitem__)
+    )
+
+
+def _elements(node: SyntaxTreeNode) -> list[Any]:
+    """Convert a node of the syntax tree. Comments and images are left out."""
+    if node.type == "image" or (node.type.startswith("html_") and node.content.startswith("<!--")):
+        return []
+    children = [element for child in node.children for element in _elements(child)]
+    match node.type:
+        case "root" | "inline":
+            return children
+        case "text" | "html_inline" | "html_block":
+            return [node.content]
+        case "softbreak":
+            return [" "]
+        case "code_inline":
+            return [["code", {}, node.content]]
+        case "fence" | "code_block":
+            return [["pre", {}, node.content]]
+        case "link":
+            return [["a", {"href": node.attrs["href"]}, *children]]
+        case _:
+            return children if node.hidden else [[node.tag, {}, *children]]

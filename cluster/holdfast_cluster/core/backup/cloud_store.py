@@ -1,0 +1,218 @@
+"""`ObjectStore` for S3, Google Cloud Storage and Azure, through obstore. Importing it needs the extra ``backup``."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import botocore.exceptions
+import botocore.session
+import obstore
+from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError
+from obstore.store import ObjectStore as Client
+from obstore.store import from_url
+
+from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreUnavailable
+from holdfast_proto.text import one_line
+
+REQUEST_TIMEOUT = timedelta(seconds=60)
+RETRIES_MAX = 2
+"""Retries within one request. A node repeats a failed request anyway, and reports the failure meanwhile."""
+CONFLICT_RETRY_SECONDS = 0.1
+CLIENT_SECONDS_MAX = 600.0
+"""Age at which a client is replaced, so that a rotated key comes into use before the old one is revoked."""
+CLIENT_SECONDS_MIN = 1.0
+"""Age from which a client is replaced after a failure. It bounds the requests for credentials during an outage."""
+CREDENTIALS_CACHED = timedelta(minutes=10)
+LISTED_AT_ONCE = 1_000
+MESSAGE_CHARACTERS_MAX = 400
+
+_NOT_FOUND = (FileNotFoundError, NotFoundError)
+_CHECKSUM_UNSUPPORTED = re.compile(r"501 Not Implemented|unsupported|not supported", re.IGNORECASE)
+_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+_CERTIFICATE_REFUSED = re.compile(r"InvalidCertificate\(\s*(\w+)")
+_ENDPOINT_VARIABLES = {
+    "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+    "gs": ("GOOGLE_BASE_URL",),
+    "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+}
+
+
+class CloudStore:
+    """Implements `ObjectStore`. Creating it contacts no server.
+
+    The libraries read files with keys and certificates only once, so the client is replaced after a failure, and
+    periodically. Any failure counts, because an expired key is a 400, a 401 or a 403, depending on the service.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._lock = threading.Lock()
+        self._sorts_listings = False  # Whether a listing of several pages has arrived in order, and none out of order.
+        self._opened = self._expires = 0.0
+        with self._translating_errors():
+            self._open(checksums=True)
+
+    def prepare(self) -> None:
+        """Do nothing: the bucket must exist, and a prefix needs no preparation."""
+
+    def create(self, key: str, content: bytes) -> bool:
+        """obstore reports every 409 as an existing object, but S3 also sends one for a conflict that stored nothing."""
+        with self._translating_errors():
+            for _ in range(1 + RETRIES_MAX):
+                try:
+                    self._put(key, content)
+                except AlreadyExistsError:
+                    with suppress(*_NOT_FOUND):
+                        obstore.get(self._client(), key)  # The body is not downloaded unless it is read.
+                        return False
+                    time.sleep(CONFLICT_RETRY_SECONDS)
+                else:
+                    return True
+        raise StoreUnavailable(
+            f"{self.url}/{key}: the store reports a conflict with another request, and has no object"
+        )
+
+    def read(self, key: str, bytes_max: int) -> bytes:
+        with self._translating_errors():
+            try:
+                response = obstore.get(self._client(), key)
+            except _NOT_FOUND:
+                raise BadObject(f"{self.url}/{key}", "is missing") from None
+            if (size := response.meta["size"]) > bytes_max:
+                raise BadObject(f"{self.url}/{key}", f"has {size:,} bytes, the limit is {bytes_max:,}")
+            return bytes(response.bytes())
+
+    def objects(self, folder: str, after: str = "") -> Iterator[Listed]:
+        """Some stores, such as S3's directory buckets, list in any order, so a listing is read to its end and sorted.
+
+        That takes hundreds of requests for a week's log, of which the retention needs only the first. So listings are
+        passed on as they arrive once the store has shown that it sorts them.
+        """
+        if not self._sorts_listings:
+            listing = list(self._list(folder, after))
+            ordered = sorted(listing)
+            self._sorts_listings = len(listing) > LISTED_AT_ONCE and listing == ordered
+            yield from ordered
+            return
+        for listed in self._list(folder, after):
+            if listed.key < after:
+                self._sorts_listings = False
+                raise StoreUnavailable(f"{self.url}/{folder}: the store has stopped listing objects in order")
+            after = listed.key
+            yield listed
+
+    def folders(self, folder: str = "") -> list[str]:
+        with self._translating_errors():
+            listing = obstore.list_with_delimiter(self._client(), folder or None)
+        return sorted(prefix.rstrip("/").rpartition("/")[2] for prefix in listing["common_prefixes"])
+
+    def delete(self, keys: Sequence[str]) -> None:
+        with self._translating_errors(
+            "deleting failed (if objects are locked, backup.retention must outlast the lock): "
+        ):
+            try:
+                obstore.delete(self._client(), list(keys))
+            except _NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
+                for key in keys:
+                    with suppress(*_NOT_FOUND):
+                        obstore.delete(self._client(), key)
+
+    def _list(self, folder: str, after: str) -> Iterator[Listed]:
+        with self._translating_errors():
+            for page in obstore.list(self._client(), folder, offset=after or None, chunk_size=LISTED_AT_ONCE):
+                yield from (Listed(each["path"], each["size"]) for each in page if each["path"] > after)
+
+    def _put(self, key: str, content: bytes) -> None:
+        """A bucket with Object Lock requires a checksum header, and some other S3 servers refuse it."""
+        try:
+            obstore.put(self._client(), key, content, mode="create", use_multipart=False)
+        except BaseError as error:
+            if not (self.url.startswith("s3:") and _CHECKSUM_UNSUPPORTED.search(str(error))):
+                raise
+            obstore.put(self._open(checksums=False), key, content, mode="create", use_multipart=False)
+
+    def _client(self) -> Client:
+        with self._lock:
+            return self._current if time.monotonic() < self._expires else self._open(checksums=True)
+
+    def _open(self, *, checksums: bool) -> Client:
+        self._current = _new_client(self.url, checksums=checksums)
+        self._opened = time.monotonic()
+        self._expires = self._opened + CLIENT_SECONDS_MAX
+        return self._current
+
+    @contextmanager
+    def _translating_errors(self, context: str = "") -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError, ValueError, botocore.exceptions.BotoCoreError) as error:
+            self._expires = self._opened + CLIENT_SECONDS_MIN
+            message, _, details = str(error).partition("\n\nDebug source")
+            if refused := _CERTIFICATE_REFUSED.search(details):
+                variable = "AWS_CA_BUNDLE" if self.url.startswith("s3:") else "SSL_CERT_FILE"
+                context = f"the server's certificate is refused ({refused[1]}; {variable} names other authorities): "
+            raise StoreUnavailable(f"{self.url}: {context}{one_line(message, MESSAGE_CHARACTERS_MAX)}") from error
+
+
+def _new_client(url: str, *, checksums: bool) -> Client:
+    """Configure a client from the environment, and from the files that it names."""
+    scheme = url.partition(":")[0]
+    endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES[scheme])), "")
+    options: dict[str, Any] = {}
+    http: Any = {"timeout": REQUEST_TIMEOUT}
+    if scheme == "s3":
+        session = botocore.session.get_session()
+        endpoint = endpoint or session.get_scoped_config().get("endpoint_url", "")
+        options = _s3_options(session, endpoint, checksums=checksums)
+        bundle = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
+        if bundle and not endpoint.startswith("http:"):
+            http["root_certificate"] = _read_authorities(bundle)
+    http["allow_http"] = endpoint.startswith("http:")
+    return from_url(
+        url, client_options=http, retry_config={"max_retries": RETRIES_MAX, "retry_timeout": REQUEST_TIMEOUT}, **options
+    )
+
+
+def _read_authorities(path: str) -> bytes:
+    """Return the certificates in a PEM file, without the text around them. Raises ValueError."""
+    name = f"the CA bundle {path} (AWS_CA_BUNDLE, ca_bundle in the profile, or REQUESTS_CA_BUNDLE)"
+    try:
+        certificates = _CERTIFICATE.findall(Path(path).expanduser().read_bytes())
+    except OSError as error:
+        raise ValueError(f"{name} can't be read: {error.strerror}") from error
+    if not certificates:
+        raise ValueError(f"{name} has no certificate in PEM format")
+    return b"\n".join(certificates)
+
+
+def _s3_options(session: botocore.session.Session, endpoint: str, *, checksums: bool) -> dict[str, Any]:
+    """Find credentials, region and endpoint as the AWS CLI does; obstore reads neither profiles nor ``~/.aws``."""
+
+    def credentials() -> dict[str, Any]:
+        found = session.get_credentials()
+        if found is None:
+            raise botocore.exceptions.NoCredentialsError
+        frozen = found.get_frozen_credentials()
+        return {
+            "access_key_id": frozen.access_key,
+            "secret_access_key": frozen.secret_key,
+            "token": frozen.token,
+            "expires_at": datetime.now(UTC) + CREDENTIALS_CACHED,
+        }
+
+    options = {
+        "credential_provider": credentials,
+        "conditional_put": "etag",
+        "region": os.environ.get("AWS_REGION") or session.get_config_variable("region"),
+        "endpoint": endpoint,
+        "checksum_algorithm": "SHA256" if checksums else "",
+    }
+    return {name: value for name, value in options.items() if value}

@@ -1,0 +1,155 @@
+"""The state that all connections of one listener share: limits, counters, caches and the budget for bodies."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+from email.utils import formatdate
+from typing import Protocol
+
+from holdfast_cluster.core.http.head_cache import HeadCache
+from holdfast_cluster.core.http.message import HttpLimits, Request, Responder, status_line
+
+LINGERING_MAX = 256
+"""Number of connections over the limit that get time to read their 503. Others are closed to save file descriptors."""
+
+BODY_FREE_BYTES = 64 * 1024
+"""A body up to this size never waits for the `BodyBudget`."""
+
+
+class BodyOwner(Protocol):
+    """The connection or HTTP/2 request that is receiving a body."""
+
+    def resume_body(self) -> None:
+        """Resume receiving the body, because the budget allows it again."""
+
+
+class BodyBudget:
+    """Bounds the total memory of all incomplete request bodies.
+
+    Once the budget is exhausted, only one body at a time may continue. So however many clients send large bodies,
+    slowly or without ever finishing, memory is bounded and one of them makes progress.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self.used = 0
+        self._bytes_max = bytes_max
+        self._held: dict[BodyOwner, int] = {}
+        self._waiting: dict[BodyOwner, None] = {}
+        self._favoured: BodyOwner | None = None  # may continue although the budget is exhausted
+
+    def hold(self, owner: BodyOwner, size: int) -> bool:
+        """Record that ``size`` bytes of a body have arrived. Return False if it must wait for `resume_body`."""
+        self.used += size - self._held.get(owner, 0)
+        self._held[owner] = size
+        if size <= BODY_FREE_BYTES or self.used <= self._bytes_max:
+            return True
+        if self._favoured is None:
+            self._favoured = owner
+        elif self._favoured is not owner:
+            self._waiting[owner] = None
+            return False
+        return True
+
+    def is_waiting(self, owner: BodyOwner) -> bool:
+        return owner in self._waiting
+
+    def release(self, owner: BodyOwner) -> None:
+        """Return the owner's share of the budget, once its body is complete or abandoned."""
+        size = self._held.pop(owner, None)
+        if size is None:
+            return
+        self.used -= size
+        self._waiting.pop(owner, None)
+        if self._favoured is owner:
+            self._favoured = None
+        while self._waiting and (self.used <= self._bytes_max or self._favoured is None):
+            following = next(iter(self._waiting))
+            del self._waiting[following]
+            if self.used > self._bytes_max:
+                self._favoured = following
+            following.resume_body()
+
+
+class ResponsePrefixes(dict[int, bytes]):
+    """Caches the status line and Date header for each status. The server clears it every second."""
+
+    def __missing__(self, status: int) -> bytes:
+        date = formatdate(time.time(), usegmt=True)
+        start = self[status] = status_line(status) + f"date: {date}\r\n".encode()
+        return start
+
+
+Handler = Callable[[Request, Responder], None]
+
+
+class Connection(Protocol):
+    """The operations that the server needs of an HTTP/1.1 or HTTP/2 connection."""
+
+    def flush(self) -> None:
+        """Write the buffered responses."""
+
+    def check_time(self, now: float) -> None:
+        """Enforce the timeouts."""
+
+    def finish(self) -> None:
+        """Respond to the pending requests, then close."""
+
+    def abort(self) -> None:
+        """Close at once."""
+
+
+class ServerState:
+    """The part of `HttpServer` that its connections use. ``name`` identifies the listener in log messages."""
+
+    def __init__(self, name: str, handler: Handler, limits: HttpLimits | None = None) -> None:
+        self.name = name
+        self.handler = handler
+        self.limits = limits or HttpLimits()
+        self.connections: set[Connection] = set()
+        self._lingering: set[Connection] = set()
+        self.bodies = BodyBudget(self.limits.bodies_bytes_max)
+        self.requests = 0
+        self.answers: Counter[int] = Counter()
+        """Number of responses sent, by status."""
+        self.refused_connections = 0
+        self.closing = False
+        self.head_cache = HeadCache(self.limits.header_bytes_max)
+        self._dirty: list[Connection] = []
+        self.response_prefixes = ResponsePrefixes()
+        self._emptied = asyncio.Event()
+
+    def admit(self, connection: Connection) -> bool:
+        """Register a new connection, or return False if the listener is full or closing."""
+        if len(self.connections) >= self.limits.connections_max or self.closing:
+            self.refused_connections += 1
+            return False
+        self.connections.add(connection)
+        return True
+
+    def may_linger(self, connection: Connection) -> bool:
+        """Return whether a rejected connection may stay open briefly, so that its client can read the error."""
+        if len(self._lingering) >= min(LINGERING_MAX, self.limits.connections_max // 2):
+            return False
+        self._lingering.add(connection)
+        return True
+
+    def forget(self, connection: Connection) -> None:
+        self.connections.discard(connection)
+        self._lingering.discard(connection)
+        if self.closing and not self.connections:
+            self._emptied.set()
+
+    def flush_soon(self, connection: Connection) -> None:
+        """Write all responses of one loop iteration in a row. Writing each at once, between the steps that apply a
+        batch, measured slower under load."""
+        if not self._dirty:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._dirty.append(connection)
+
+    def _flush(self) -> None:
+        dirty, self._dirty = self._dirty, []
+        for connection in dirty:
+            connection.flush()

@@ -1,0 +1,791 @@
+"""The core of the HTTP and gRPC ingress: it converts a client's call into a command and routes it to its partition.
+
+A call gets its invocation id here. The id is new unless the call must find an earlier one: a workflow run's id is
+derived from its workflow key, and an idempotent call's id from its idempotency key. Only those two wait for a `Reply`
+that shows whether they came first; all other calls just wait for the result.
+
+A repeated idempotency key gets the result of the first call. Repeating it with a different body is a client bug that
+the result of other input would hide, so it is refused with 422. (Restate returns the first result.) The check reads the
+stored input, so it applies only while the journal is retained.
+
+A *call* waits for the handler's result, and a *send* only until the invocation is durable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import sha256
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast_cluster.core.ingress.id_generator import UNIQUE, IdGenerator
+from holdfast_cluster.core.ingress.latency import IngressLatency
+from holdfast_cluster.core.ingress.partition_rotation import PartitionRotation
+from holdfast_cluster.core.ingress.payloads import (
+    ATTRIBUTES_HEADER,
+    ResponseType,
+    call_attributes,
+    check_input,
+    response_type,
+    secrets_allowed_by,
+    start_input,
+)
+from holdfast_cluster.core.ingress.publishing import Event, PublishRequest, command_for
+from holdfast_cluster.core.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
+from holdfast_cluster.core.ingress.service_check import ServiceCheck
+from holdfast_cluster.core.ingress.spans import IngressTracing
+from holdfast_cluster.core.routing import ingress_error
+from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
+from holdfast_cluster.core.routing.local_leader import refusal
+from holdfast_cluster.core.routing.messages import (
+    Attach,
+    Question,
+    ReadStream,
+    StartCall,
+    StartSend,
+    Submit,
+    Want,
+)
+from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
+from holdfast_cluster.core.security.denials import Denial
+from holdfast_log.runtime.latency import LatencyCounts
+from holdfast_log.types import LogError, LogFull, NotLeader
+from holdfast_partition_processor.catalog.catalog import (
+    Catalog,
+    CatalogError,
+    ResolvedHandler,
+    UnknownService,
+    starts_run,
+)
+from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, CallFlowOptions, headers_of, oversized_item
+from holdfast_partition_processor.catalog.limit_owners import forbidden_use
+from holdfast_partition_processor.invoker.protocol_versions import uses_restate_sdk
+from holdfast_partition_processor.leader.ordered_sender import Courier
+from holdfast_partition_processor.model.command import (
+    Cancel,
+    HandlerType,
+    Invoke,
+    NotifySignal,
+    PublishEvent,
+    ResolvedCall,
+    ServiceType,
+    Target,
+)
+from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
+from holdfast_partition_processor.model.gathering import Stamp
+from holdfast_partition_processor.model.ids import (
+    PARTITION_KEY_BYTES,
+    colocate_with_limit,
+    idempotent_id,
+    invocation_id_of,
+    topic_id,
+    workflow_id,
+)
+from holdfast_partition_processor.model.release import (
+    ENDINGS_FORMAT,
+    EVENTS_FORMAT,
+    NAMESPACES_FORMAT,
+    RESET_FORMAT,
+    WORKFLOW_MESSAGES_FORMAT,
+    UpgradeIncomplete,
+)
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import FRAME_BYTES_MAX, value_prefix
+from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.namespaces import qualify
+from holdfast_proto.quantity import DURATION_MS_MAX
+from holdfast_proto.workflow_messages import START_HEADER
+
+SWEEP_SECONDS = 1.0
+"""Interval at which the deadlines of all requests are checked."""
+LOCAL_REQUESTS_MAX = 512
+"""With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
+
+RESUBMIT_SECONDS_MAX = 60.0
+"""Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
+twice, so the request only attaches to it.
+"""
+RETENTION_MS_MIN = 2 * 60_000
+"""Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
+
+CATCH_UP_SECONDS_MAX = 10.0
+"""Time for which an event waits until partition 0 has confirmed the catalog, and with it the subscribers."""
+FULL_SECONDS_MAX = 5.0
+"""Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
+BODY_HELD_BYTES_MAX = 256 * 1024
+"""Largest body that is held until the result arrives, in case the leader vanishes. A larger call is sent first and then
+attached to, so that the bodies of slow handlers don't fill the memory.
+"""
+
+
+_CALL_HEADERS = CALL_HEADERS.encode()
+"""The start of the names of all headers that set an option of a call, including `ATTRIBUTES_HEADER`."""
+_START_HEADER = START_HEADER.encode()
+_REPLACED_PARTITION_KEY = bytes(PARTITION_KEY_BYTES)
+"""A placeholder in the new id of a call whose own key decides its partition."""
+_INPUT_OF_SIZE = [
+    pb.InputCommandMessage(value=pb.Value(content=bytes(size))).SerializeToString()[: -size or None]
+    for size in range(1_024)
+]
+"""The encoded prefix of an Input command for each short body length; it depends only on the length."""
+
+
+class IngressOptions(msgspec.Struct, frozen=True):
+    """The limits of the ingress, from the ``ingress.*`` settings."""
+
+    request_seconds_max: float = 15 * 60.0
+    requests_outstanding_max: int = 100_000
+    body_bytes_max: int = FRAME_BYTES_MAX
+    stream_requests_max: int = 4_096
+
+
+class Callee(msgspec.Struct, frozen=True):
+    """A resolved handler, with everything about a call that does not depend on the individual request."""
+
+    resolved: ResolvedHandler
+    call: ResolvedCall
+    response_type: ResponseType
+    name: str
+    may_exist: bool  # a workflow run, whose id may already exist even without an idempotency key
+    latency: LatencyCounts
+    allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
+    as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
+    caller: Caller | None = None  # the sender, if it has a token
+
+    def for_caller(self, caller: Caller) -> Callee:
+        return self if caller.name == ANONYMOUS and caller.services is None else replace(self, caller=caller)
+
+
+class Ingress:
+    """Starts invocations for clients and tracks their outstanding requests."""
+
+    def __init__(
+        self,
+        router: Router,
+        catalog: Callable[[], Catalog],
+        clock_ms: Callable[[], int],
+        options: IngressOptions | None = None,
+        *,
+        catch_up: Callable[[Callable[[], None]], None] = lambda done: done(),
+        tracing: IngressTracing | None = None,
+        behind: Callable[[int], list[str]] = lambda _: [],
+        deny: Callable[[Denial], None] = lambda _: None,
+    ) -> None:
+        """``catch_up`` calls its argument once ``catalog`` holds everything that was registered before.
+
+        ``behind`` returns the nodes that may be unable to read a log format.
+        """
+        self._behind = behind
+        self._deny = deny
+        self._tracing = tracing
+        self.options = options or IngressOptions()
+        self.clock_ms = clock_ms
+        self.closing = False
+        self.latency = IngressLatency()
+        self.router = router
+        router.is_private = self.is_private
+        self._catalog = catalog
+        self._catch_up = catch_up
+        self._new_id = IdGenerator(clock_ms)
+        self._last_stamp = Stamp(origin=-1 - int.from_bytes(os.urandom(7)), at_ms=0, number=0)
+        self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
+        # This node can't know how many of its sends are still running.
+        self._send_partitions = PartitionRotation(router)
+        self._callees: dict[tuple[str, str, bool], Callee] = {}
+        self._callees_of: Catalog | None = None
+        self._outstanding: dict[IngressRequest, None] = {}  # ordered by start time, and so by deadline
+        self._loop = asyncio.get_running_loop()
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+
+    @property
+    def ready(self) -> bool:
+        return self.router.ready and not self.closing
+
+    @property
+    def outstanding(self) -> int:
+        return len(self._outstanding)
+
+    @property
+    def catalog(self) -> Catalog:
+        return self._catalog()
+
+    def close(self) -> None:
+        """Stop accepting requests, and refuse the outstanding ones with a retryable error."""
+        self.closing = True
+        self._sweeper.cancel()
+        for request in list(self._outstanding):
+            request.refuse(IngressError(
+                503, "the node is stopping; the invocation continues", retry_after_seconds=RETRY_SECONDS,
+                invocation_id=request.id,
+            ))  # fmt: skip
+
+    def not_ready(self) -> IngressError:
+        """Return the 503 error that explains why this node can't serve requests."""
+        if self.closing:
+            return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+        return IngressError(
+            503, "this node does not reach a leader of every partition: it is starting, or cut off from other nodes",
+            retry_after_seconds=RETRY_SECONDS,
+        )  # fmt: skip
+
+    # ------------------------------------------------------------ resolving names
+
+    def service_for(self, caller: Caller, name: str) -> str:
+        """Return the stored name of the service that a client has named. Raises IngressError like `check_service`."""
+        service = qualify(caller.namespace, name)
+        if caller.services is not None:
+            self.check_service(service, caller)
+        return service
+
+    def forbid(self, caller: Caller, reason: str, service: str = "") -> IngressError:
+        """Report a request that its token does not allow, and return the error for it."""
+        self._deny(Denial(caller, "Ingress", reason, service))
+        return IngressError(403, reason)
+
+    def check_service(self, service: str, caller: Caller) -> None:
+        """Raise IngressError 403 or 404 if the caller is limited to services, and ``service`` is not one of them.
+
+        The usual 404 would suggest the names of other services.
+        """
+        if caller.services is None:
+            return
+        if not caller.covers(service):
+            raise self.forbid(caller, caller.not_covered(service), service)
+        if service not in self._catalog().services:
+            raise self._unknown(UnknownService(f"service {service[:80]!r} is not registered"))
+
+    def callee(self, service: str, handler: str, key: str | None, as_restate: bool = False) -> Callee:
+        """Resolve a handler, using a cache that lasts as long as the catalog. Raises IngressError 404 or 400."""
+        catalog = self._catalog()
+        if catalog is not self._callees_of:
+            self._callees.clear()
+            self._callees_of = catalog
+        found = self._callees.get((service, handler, as_restate))
+        try:
+            if found is None:
+                found = self._look_up(catalog, service, handler, key, as_restate)
+                self._callees[service, handler, as_restate] = found
+            elif key != found.call.target.key:
+                found = replace(found, call=catalog.call(service, handler, key, None, as_restate))
+        except CatalogError as error:
+            raise self._unknown(error) from None
+        return found
+
+    def _look_up(self, catalog: Catalog, service: str, handler: str, key: str | None, as_restate: bool) -> Callee:
+        """Raises CatalogError."""
+        resolved = catalog.resolve(service, handler)
+        call = catalog.call(service, handler, key, None, as_restate)
+        may_exist = call.target.type is HandlerType.WORKFLOW_RUN
+        latency = self.latency.of(service, handler)
+        allowed_secrets = secrets_allowed_by(resolved.service.metadata, resolved.handler.metadata)
+        answer = response_type(resolved.handler.output)
+        return Callee(resolved, call, answer, f"{service}/{handler}", may_exist, latency, allowed_secrets, as_restate)
+
+    def retry_after_catch_up(self, again: Callable[[], None], error: Unregistered) -> None:
+        """Call ``again`` once this node's catalog has caught up, because the unknown service may just have been
+        registered.
+
+        Raises ``error`` on a single node, whose catalog never lags.
+        """
+        if self.router.alone:
+            raise error
+        self._catch_up(again)
+
+    def is_keyed(self, service: str) -> bool:
+        """Return whether the service is a registered virtual object or workflow, whose calls have a key."""
+        registered = self._catalog().services.get(service)
+        return registered is not None and registered.service.type is not ServiceType.SERVICE
+
+    def uses_restate_sdk(self, service: str) -> bool:
+        """Return whether the service's app uses one of Restate's SDKs."""
+        registered = self._catalog().services.get(service)
+        return registered is not None and uses_restate_sdk(registered.deployment)
+
+    def is_private(self, service: str, handler: str) -> bool:
+        """Return whether the handler is private in the newest deployment that has it."""
+        catalog = self._catalog()
+        with suppress(CatalogError):
+            return catalog.resolve(service, handler).settings.ingress_private
+        for deployment in sorted(catalog.deployments.values(), key=attrgetter("created_at_ms"), reverse=True):
+            with suppress(CatalogError):
+                return catalog.resolve_at(deployment.id, service, handler).settings.ingress_private
+        return False
+
+    def check_public_workflow(self, name: str) -> None:
+        """Raise IngressError 400 if the workflow's run is private, so that a client can't probe which keys exist."""
+        registered = self._catalog().services.get(name)
+        for handler in () if registered is None else registered.service.handlers:
+            if handler.type is HandlerType.WORKFLOW_RUN and self.is_private(name, handler.name):
+                raise ingress_error.private(name, handler.name)
+
+    def invocation_of_workflow(self, name: str, key: str) -> bytes:
+        """Return the invocation id of a workflow's run. Raises IngressError 404 or 400."""
+        registered = self._catalog().services.get(name)
+        if registered is None:
+            raise self._unknown(UnknownService(f"workflow {name[:80]!r} is not registered"))
+        if registered.service.type is not ServiceType.WORKFLOW:
+            raise bad_request(f"{name!r} is not a workflow")
+        self.check_public_workflow(name)
+        return workflow_id(name, key)
+
+    def invocation_of_key(
+        self, service: str, key: str | None, handler: str, idempotency_key: str, may_be_empty: bool = False
+    ) -> bytes:
+        """Return the invocation id of a call with an idempotency key. Raises IngressError 404 or 400."""
+        try:
+            target = self._catalog().call(service, handler, key, idempotency_key, may_be_empty).target
+        except CatalogError as error:
+            raise self._unknown(error) from None
+        if self.is_private(service, handler):
+            raise ingress_error.private(service, handler)
+        return idempotent_id(service, target.key, handler, idempotency_key)
+
+    def _unknown(self, error: CatalogError) -> IngressError:
+        """Return the error for a failed lookup: 503 while the node is not ready, as its catalog may be incomplete."""
+        if not self.router.ready:
+            return self.not_ready()
+        return ingress_error.from_catalog(error)
+
+    # ------------------------------------------------------------ calls
+
+    def call(
+        self, request: CallRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
+        idempotency_key: str | None,
+    ) -> None:  # fmt: skip
+        """Start an invocation and pass its result to ``request``. ``headers`` come from `InputHeaders`. Raises
+        IngressError.
+        """
+        if self._tracing is not None and (b"traceparent" in headers or self._tracing.sampler.samples()):
+            request.span, headers = self._tracing.start(headers, callee.call.target)
+        request.response_type = callee.response_type
+        request.latency = callee.latency
+        fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
+        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh)
+        self._prepare(request, command.id)
+        keyed = idempotency_key is not None or callee.may_exist
+        if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
+            self._ask(request, StartSend(command))  # The request attaches afterwards; see `CallRequest`.
+        elif not keyed and (leader := self.router.local(request.partition)) is not None:
+            request.question = StartCall(command)
+            self._outstanding[request] = None
+            leader.call(request, command)
+        else:
+            self._ask(request, StartCall(command))
+
+    def send(
+        self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
+        idempotency_key: str | None, delay_ms: int | None,
+    ) -> None:  # fmt: skip
+        """Start an invocation, optionally delayed, and notify ``request`` once it is durable. Raises IngressError."""
+        if delay_ms and delay_ms > DURATION_MS_MAX:
+            raise bad_request(f"a delay of {delay_ms} ms is longer than a hundred years")
+        request.latency = callee.latency
+        if self._tracing is not None:
+            request.span, headers = self._tracing.start(headers, callee.call.target)
+        at = self.clock_ms() + delay_ms if delay_ms else 0
+        fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
+        command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh)
+        self._prepare(request, command.id)
+        self._ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
+
+    def ingested(
+        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, fresh: bytes,
+        idempotency_key: str | None, execute_at_ms: int,
+    ) -> tuple[int, Invoke]:  # fmt: skip
+        """Return the partition and the command for an ingested record. Raises IngressError.
+
+        The partition follows from the target's key or the idempotency key, or else from the record's ``fresh`` bytes.
+        Limits are ignored here: they can change, and a repeated record is recognised only by the partition that
+        received it first.
+        """
+        if execute_at_ms and execute_at_ms - self.clock_ms() > DURATION_MS_MAX:
+            raise bad_request(
+                f"execute_at_ms {execute_at_ms} is more than a hundred years away; is it in milliseconds?"
+            )
+        command = self._command(callee, headers, content_type, body, idempotency_key, execute_at_ms, fresh)
+        if command.flow is not None:
+            command = replace(command, id=invocation_id_of(command.target, idempotency_key, fresh))
+        return self.router.partition_of(command.id), command
+
+    @property
+    def courier(self) -> Courier:
+        """The function that delivers an `Ingest` command to a partition's leader."""
+        return self.router.deliver
+
+    def check_reachable(self, partition: int) -> None:
+        """Raise IngressError if the partition has long had no leader, so that a producer resends to another node."""
+        if self.router.is_leader_overdue(partition):
+            message = f"{_no_leader(partition)}: resend the records that were not acknowledged"
+            raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
+
+    def accepted(self, request: CallRequest) -> None:
+        """Attach a call that was submitted as a send, now that it is durable."""
+        request.maybe_accepted = True
+        request.question = Attach(request.id)
+        self.router.ask(request)
+
+    def attach(
+        self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False,
+        caller: Caller,
+    ) -> None:  # fmt: skip
+        """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
+        self._prepare(request, invocation_id)
+        self._ask_for(
+            caller, request, Attach(invocation_id, want, public_only=not as_operator, namespace=caller.namespace)
+        )
+
+    def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int, caller: Caller) -> None:
+        """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
+        self._prepare(request, invocation_id)
+        self._ask_for(caller, request, ReadStream(invocation_id, offset, public_only=True, namespace=caller.namespace))
+
+    def complete_awakeable(
+        self, request: SignalRequest, awakeable_id: str, value: bytes | None, reason: str | None, caller: Caller
+    ) -> None:
+        """Resolve with ``value`` or reject with ``reason``. Raises IngressError."""
+        try:
+            invocation_id, signal = decode_awakeable_id(awakeable_id)
+        except MalformedIdentifier as error:
+            raise bad_request(str(error)) from None
+        notification = self._with_outcome(pb.Notification(signal_id=signal), value, reason)
+        self._prepare(request, invocation_id)
+        self._ask_for(caller, request, Submit(NotifySignal(invocation_id, notification, namespace=caller.namespace)))
+
+    def signal(
+        self, request: SignalRequest, invocation_id: bytes, name: str, value: bytes | None, reason: str | None,
+        idempotency_key: str | None, caller: Caller, *, as_operator: bool = False, start: Invoke | None = None,
+    ) -> None:  # fmt: skip
+        """Send ``value``, or a failure for ``reason``, to an invocation that has not ended. Only an operator may signal
+        a private one. ``start`` comes from `run_start`. Raises IngressError."""
+        if not 0 < len(name.encode()) <= SIGNAL_NAME_BYTES_MAX:
+            raise bad_request(
+                f"the name of a signal must have 1 to {SIGNAL_NAME_BYTES_MAX} bytes, not {len(name.encode())}"
+            )
+        notification = self._with_outcome(pb.Notification(signal_name=name), value, reason)
+        request.must_arrive = True
+        # The id lets the next leader recognise the signal if it is sent again.
+        sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
+        self._prepare(request, invocation_id)
+        signal = NotifySignal(invocation_id, notification, sent_id=sent_id, start=start, namespace=caller.namespace)
+        if start is None:
+            self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
+        else:  # The run may not exist, and `run_start` has checked that the caller may call it.
+            self._ask(request, Submit(signal))
+
+    def run_start(self, workflow: str, key: str, headers: Callable[[Callee], bytes], caller: Caller | None) -> Invoke:
+        """Return the call of the run that a signal or an update starts if its key has none. Raises IngressError.
+
+        ``headers`` encodes the message's headers, which hold the run's input. The caller must cover the workflow.
+        """
+        # A leader of an earlier release would overlook the start.
+        if behind := self._behind(WORKFLOW_MESSAGES_FORMAT):
+            raise IngressError(503, f"{START_HEADER}: {UpgradeIncomplete(behind)}")
+        try:
+            callee = self.callee(workflow, self._catalog().main_handler(workflow), key)
+        except CatalogError as error:
+            raise self._unknown(error) from None
+        if caller is not None:
+            callee = callee.for_caller(caller)
+        passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
+        start = self._command(callee, passed, content_type, body, None, 0, self._new_id(_REPLACED_PARTITION_KEY))
+        if start.reruns_failed:
+            raise bad_request(f"{START_HEADER} does not replace a run that has failed: send the run with rerun_failed")
+        return start
+
+    def publish(self, request: PublishRequest, event: Event, caller: Caller) -> None:
+        """Publish an event to all handlers that had subscribed before this request. Raises IngressError."""
+        event.check()
+        if behind := self._behind(EVENTS_FORMAT):
+            raise IngressError(503, f"events: {UpgradeIncomplete(behind)}")
+        self._prepare(request, topic_id(qualify(caller.namespace, event.name), event.key))
+        self._outstanding[request] = None
+
+        def submit() -> None:
+            overdue.cancel()
+            if not request.settled:
+                try:
+                    self._ask(request, Submit(command_for(event, self._catalog(), caller, self._new_id())))
+                except IngressError as error:
+                    request.refuse(self.forbid(caller, error.message) if error.code == 403 else error)
+
+        overdue = self._loop.call_later(CATCH_UP_SECONDS_MAX, request.refuse, ingress_error.from_log(_no_leader(0)))
+        if self.router.alone and self.router.ready:
+            submit()
+        else:
+            self._catch_up(submit)
+
+    def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
+        """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
+        self._prepare(request, invocation_id)
+        self._ask_for(caller, request, Submit(Cancel(invocation_id, namespace=caller.namespace)))
+
+    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
+        """Return the response content type of the deployment that ran the handler, or else of the latest one."""
+        catalog = self._catalog()
+        try:
+            if deployment in catalog.deployments:
+                resolved = catalog.resolve_at(deployment, service, handler)
+            else:
+                resolved = catalog.resolve(service, handler)
+        except CatalogError:
+            return ResponseType()
+        return response_type(resolved.handler.output)
+
+    def resend(self, request: IngressRequest, error: LogError, maybe_accepted: bool) -> None:
+        """Retry a request whose leader stepped down or is full. With ``maybe_accepted`` it may have taken effect."""
+        request.maybe_accepted |= maybe_accepted
+        full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
+        if self.router.alone or full_for_long:
+            reported = (
+                ingress_error.lost(error, request.id) if request.maybe_accepted else ingress_error.from_log(error)
+            )
+            request.answered(refusal(reported))
+        else:
+            self.router.resend(request)
+
+    def may_resend(self, request: IngressRequest) -> bool:
+        """Return whether to resend a request. An old one must not restart an invocation that may have been purged."""
+        if time.monotonic() - request.started > RESUBMIT_SECONDS_MAX:
+            if isinstance(request.question, StartCall):
+                request.question = Attach(request.id)
+            elif isinstance(request.question, StartSend):
+                no_leader = NotLeader(request.partition, None)
+                request.refuse(ingress_error.lost(no_leader, request.id))
+                return False
+        return True
+
+    def on_leader_overdue(self, request: IngressRequest, maybe_accepted: bool) -> None:
+        """Send the client to another node after a long time without a leader.
+
+        This applies only if nothing was started, or if the request is safe to repeat. Other requests keep waiting.
+        """
+        error = _no_leader(request.partition)
+        if not maybe_accepted and not isinstance(request.question, Attach | ReadStream):
+            request.refuse(ingress_error.from_log(error))
+        elif _may_repeat(request):
+            request.refuse(ingress_error.lost(error, request.id))
+
+    # ------------------------------------------------------------ bookkeeping
+
+    def finished(self, request: IngressRequest) -> None:
+        """Stop tracking a settled request and record its latency."""
+        # All values are None, so this tests whether the request was outstanding.
+        if self._outstanding.pop(request, self) is None:
+            (request.latency or self.latency.other).observe(time.monotonic() - request.started)
+
+    def _check_capacity(self) -> None:
+        """Raise IngressError if the node is stopping or has too many outstanding requests."""
+        if self.closing:
+            raise IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+        limit = self.options.requests_outstanding_max
+        if len(self._outstanding) >= limit:
+            raise IngressError(
+                429, f"{limit} requests wait on this node (ingress.requests_outstanding_max); nothing was started",
+                retry_after_seconds=RETRY_SECONDS,
+            )  # fmt: skip
+
+    def _prepare(self, request: IngressRequest, invocation_id: bytes) -> None:
+        """Set the request's id, partition and start time. Raises IngressError if the node can't accept it."""
+        self._check_capacity()
+        request.id = invocation_id
+        request.partition = self.router.partition_of(invocation_id)
+        request.started = time.monotonic()
+
+    def _ask(self, request: IngressRequest, question: Question) -> None:
+        """Track the request as outstanding, and route it to its partition's leader."""
+        request.question = question
+        self._outstanding[request] = None
+        self.router.ask(request)
+
+    def _ask_for(self, caller: Caller, request: IngressRequest, question: Question) -> None:
+        """Like `_ask`, for a question about an existing invocation, which must belong to the caller's services."""
+        # A leader of an earlier release would overlook the namespace.
+        if caller.namespace and (behind := self._behind(NAMESPACES_FORMAT)):
+            raise IngressError(503, f"namespaces: {UpgradeIncomplete(behind)}")
+        if caller.services is None:
+            self._ask(request, question)
+        else:
+            request.question = question
+            self._outstanding[request] = None
+            ServiceCheck(self.router, request, caller).start()
+
+    def _with_outcome(self, notification: pb.Notification, value: bytes | None, reason: str | None) -> bytes:
+        """Return the encoded notification. Raises IngressError if it is too large to ever reach the app."""
+        if value is not None:
+            notification.value.content = value
+        else:
+            notification.failure.code = 500
+            notification.failure.message = reason or ""
+        encoded = notification.SerializeToString()
+        self._check_size(len(value or b""), len(encoded), "its name")
+        return encoded
+
+    def _check_size(self, body_bytes: int, frame_bytes: int, what: str) -> None:
+        """Raise IngressError 413 if the body or its frame is too large. ``what`` names the rest of the frame."""
+        if frame_bytes > FRAME_BYTES_MAX or body_bytes > self.options.body_bytes_max:
+            limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
+            raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")
+
+    def _fresh_id(self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation) -> bytes:
+        """Generate an id for a call. If no key determines its partition, ``rotation`` chooses it."""
+        if callee.call.target.key is not None or idempotency_key is not None:
+            return self._new_id(_REPLACED_PARTITION_KEY)
+        return self._new_id(rotation.partition_key(len(body), time.monotonic()))
+
+    def _command(
+        self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,
+        execute_at_ms: int, fresh: bytes,
+    ) -> Invoke:  # fmt: skip
+        """Validate a call and build its command. ``fresh`` is a newly generated id. Raises IngressError."""
+        resolved, call = callee.resolved, callee.call
+        if resolved.settings.ingress_private:
+            raise bad_request(f"{callee.name} {ingress_error.IS_PRIVATE} call it")
+        check_input(resolved.handler.input, callee.name, content_type, body)
+        size = len(body)
+        if size < len(_INPUT_OF_SIZE):
+            entry = headers + _INPUT_OF_SIZE[size] + body
+        else:
+            self.router.announce(size)
+            entry = b"".join((headers, value_prefix(size), body))
+        self._check_size(size, len(entry), "the headers")
+        if idempotency_key is not None:
+            call = _with_key(self._catalog(), call, idempotency_key, callee.as_restate)
+        # Use the handler's precomputed flow, unless the flow depends on this call or its headers set options.
+        flow = resolved.flow if resolved.flow is None else resolved.flow.fixed
+        has_options = headers.find(_CALL_HEADERS) >= 0
+        if (resolved.flow is not None and flow is None) or has_options:
+            flow = self._flow(callee, headers, body)
+        completion_ms, journal_ms = call.completion_retention_ms, call.journal_retention_ms
+        if completion_ms < RETENTION_MS_MIN and journal_ms < RETENTION_MS_MIN and not self.router.alone:
+            if idempotency_key is None and call.target.type is not HandlerType.WORKFLOW_RUN:
+                completion_ms = RETENTION_MS_MIN
+            else:  # A longer completion retention would keep the key from starting a new invocation.
+                journal_ms = RETENTION_MS_MIN
+        command = Invoke(
+            id=invocation_id_of(
+                call.target, idempotency_key, fresh if flow is None else colocate_with_limit(fresh, flow)
+            ),
+            target=call.target,
+            input=entry,
+            by_id=fresh[UNIQUE] if callee.may_exist or idempotency_key is not None else b"",
+            idempotency_key=idempotency_key,
+            execute_at_ms=execute_at_ms,
+            completion_retention_ms=completion_ms,
+            journal_retention_ms=journal_ms,
+            flow=flow,
+            caller="" if callee.caller is None else callee.caller.name,
+        )
+        if flow is not None and flow.gather is not None:
+            command = replace(command, stamp=self._next_stamp())
+        if has_options:
+            command = replace(
+                command,
+                attributes=call_attributes(headers) if ATTRIBUTES_HEADER in headers else (),
+                reruns_failed=self._reruns_failed(call.target, headers),
+                start=self._start_of_update(callee, headers, execute_at_ms),
+            )
+        return command
+
+    def _reruns_failed(self, target: Target, headers: bytes) -> bool:
+        """Return whether the call asks for a new run of a failed workflow. Raises IngressError."""
+        try:
+            is_asked = Catalog.reruns_failed(target, headers_of(headers)())
+        except CatalogError as error:
+            raise ingress_error.from_catalog(error) from None
+        if is_asked and (behind := self._behind(RESET_FORMAT)):
+            raise IngressError(503, f"rerun_failed: {UpgradeIncomplete(behind)}")
+        return is_asked
+
+    def _start_of_update(self, callee: Callee, headers: bytes, execute_at_ms: int) -> Invoke | None:
+        """Return the call of the run that a call with these headers starts, if it does. Raises IngressError."""
+        target = callee.call.target
+        if target.type is not HandlerType.WORKFLOW_UPDATE and _START_HEADER not in headers:
+            return None
+        try:
+            if not starts_run(target, headers_of(headers)()):
+                return None
+        except CatalogError as error:
+            raise ingress_error.from_catalog(error) from None
+        if execute_at_ms:
+            raise bad_request("an update that starts its run takes no delay")
+        return self.run_start(target.service, target.key or "", lambda _: headers, callee.caller)
+
+    def _next_stamp(self) -> Stamp:
+        last = self._last_stamp
+        self._last_stamp = Stamp(last.origin, max(last.at_ms, self.clock_ms()), last.number + 1)
+        return self._last_stamp
+
+    def _flow(self, callee: Callee, headers: bytes, body: bytes) -> Flow | None:
+        """Return the limits that apply to this call. Raises IngressError."""
+        call_data = CallFlowOptions(callee.call.target.key, body, headers_of(headers), callee.call.target.namespace)
+        try:
+            flow = self._catalog().flow(callee.resolved.flow, call_data, _CALL_HEADERS in headers)
+        except CatalogError as error:
+            raise ingress_error.from_catalog(error) from None
+        if flow is not None and (caller := callee.caller) is not None and caller.services is not None:
+            what = forbidden_use(self._catalog(), caller.services, flow, call_data.headers)
+            if what is not None:
+                raise self.forbid(caller, caller.needs_all_services(what), callee.call.target.service)
+        if flow is not None and flow.gather is not None and flow.gather.batch and len(body) > flow.gather.batch_bytes:
+            raise IngressError(413, oversized_item(flow.gather, len(body)))
+        # A leader of an earlier release would overlook a deadline, so it can't be left to refuse the call.
+        if flow is not None and flow.deadline_ms and (behind := self._behind(ENDINGS_FORMAT)):
+            raise IngressError(503, f"deadline: {UpgradeIncomplete(behind)}")
+        return flow
+
+    def _sweep(self) -> None:
+        """Fail the requests that have exceeded `ingress.request_timeout`."""
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
+        seconds = self.options.request_seconds_max
+        started_before = time.monotonic() - seconds
+        late = []
+        for request in self._outstanding:
+            if request.started > started_before:
+                break
+            late.append(request)
+        for request in late:
+            request.refuse(ingress_error.timed_out(seconds, request.id))
+
+
+# ---------------------------------------------------------------- helpers
+
+
+def _no_leader(partition: int) -> LogError:
+    return LogError(f"this node reaches no leader of partition {partition}, another node may")
+
+
+def _may_repeat(request: IngressRequest) -> bool:
+    """Return whether the client can repeat the request without anything happening twice."""
+    match request.question:
+        case Attach() | ReadStream():
+            return True
+        case Submit(PublishEvent()):
+            return isinstance(request, PublishRequest) and request.has_idempotency_key
+        case StartCall(command) | StartSend(command):
+            return command.idempotency_key is not None
+        case _:
+            return isinstance(request, SignalRequest) and not request.must_arrive
+
+
+def parse_invocation_id(text: str) -> bytes:
+    """Decode an invocation id that a client sent. Raises IngressError 400."""
+    try:
+        return decode_invocation_id(text)
+    except MalformedIdentifier as error:
+        raise bad_request(str(error)) from None
+
+
+def _with_key(catalog: Catalog, call: ResolvedCall, idempotency_key: str, may_be_empty: bool) -> ResolvedCall:
+    target = call.target
+    try:
+        return catalog.call(target.service, target.handler, target.key, idempotency_key, may_be_empty)
+    except CatalogError as error:
+        raise ingress_error.from_catalog(error) from None

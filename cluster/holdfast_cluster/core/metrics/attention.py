@@ -1,0 +1,293 @@
+"""Detects the problems that need an operator's attention, such as an unreachable app or a handler that always fails.
+
+The admin API calls such a problem a *trouble* (`pb.Trouble` in admin.proto). Troubles are not stored: they are derived
+on demand from the node's in-memory state, for the admin API, and once a second to log when one starts, grows or ends.
+`problem_messages` has their wording. An invocation is *stalled* if it is paused or waits for a retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
+from typing import Protocol
+
+from holdfast_cluster.core.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
+from holdfast_cluster.core.routing.admission import Admission
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.endpoints.watch import EndpointWatch
+from holdfast_partition_processor.leader.mover import Mover, Origin
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.schedule_watch import Condition
+from holdfast_partition_processor.leader.stalled import HandlerStalls, StalledInvocations
+from holdfast_partition_processor.model.command import Deployment
+from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.text import with_address_option
+from holdfast_proto.workers import version_at
+
+logger = logging.getLogger(__name__)
+
+CHECK_SECONDS = 1.0
+OUTAGE_LOGGED_MS_MIN = 3_000
+"""An endpoint that is back within this time is not logged."""
+HANDOVER_LOGGED_MS_MIN = 30_000
+"""The same for a replaced version of workers. In every deployment, its invocations wait a while before they move."""
+CONSECUTIVE_FAILURES_MIN = 5
+REASON_CHARACTERS_MAX = 500
+REPEAT_LOG_SECONDS = 60.0
+"""Minimum interval between log lines about more paused invocations of one handler; a line for each would flood the log.
+"""
+
+BLOCKAGES = frozenset({pb.Trouble.DEADLOCK, pb.Trouble.LIMIT_STUCK})
+"""The kinds that can involve several services."""
+_SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
+_SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
+
+Key = tuple[int, str, str, str, str]
+"""The identity of a trouble: its kind, service, handler, endpoint address, and its source, limit or deadlock."""
+
+
+class MonitoredNode(Protocol):
+    """The part of `Node` that `Attention` reads."""
+
+    name: str
+    admission: Admission
+    attempts: AttemptCounts
+
+    @property
+    def cli_address(self) -> str:
+        """The ``--address`` that CLI commands need to reach this node; empty if the default works."""
+
+    @property
+    def catalog(self) -> Catalog: ...
+    @property
+    def processors(self) -> Mapping[int, PartitionProcessor]: ...
+    @property
+    def stalled(self) -> Mapping[int, StalledInvocations]: ...
+    @property
+    def movers(self) -> Mapping[int, Mover]: ...
+    @property
+    def endpoints(self) -> EndpointWatch: ...
+
+
+class Attention:
+    """Lists one node's current problems (`troubles`), and logs their changes from a background task."""
+
+    def __init__(self, node: MonitoredNode) -> None:
+        self._node = node
+        self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
+        """Returns the states of the sources that this node tracks; set by the admin service."""
+        self.blockages: Callable[[], Iterable[pb.Trouble]] = tuple
+        """Returns the stuck limits and the deadlocks; set by the admin service."""
+        self._logged: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._watch())
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def troubles(self) -> list[pb.Trouble]:
+        """Return the troubles of the partitions that this node leads and of the endpoints that it calls."""
+        found = [*self._unreachable(), *self._handler_troubles(), *self._source_troubles(), *self._schedule_troubles()]
+        found += self._paused_partitions()
+        found += self._overloaded()
+        found += self._stranded()
+        found += map(copy, self.blockages())
+        for trouble in found:
+            trouble.nodes.append(self._node.name)
+            trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
+        return found
+
+    def in_use(self) -> Iterator[Deployment]:
+        """Yield the deployments in use: the latest of each service, and those that invocations are waiting for."""
+        catalog = self._node.catalog
+        latest = {service.deployment.id for service in catalog.services.values()}
+        for deployment in catalog.deployments.values():
+            if deployment.id in latest or self._waiting(deployment.address):
+                yield deployment
+
+    def _waiting(self, address: str) -> int:
+        """Count the invocations that are waiting for the endpoint to become reachable."""
+        reconnects = (each.reconnects for each in self._node.stalled.values())
+        return sum(each.waiting(address) for each in reconnects if each is not None)
+
+    def _unreachable(self) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each deployment in use whose endpoint does not respond."""
+        for deployment in self.in_use():
+            health = self._node.endpoints.health(deployment)
+            if health.up is False:
+                yield pb.Trouble(
+                    kind=pb.Trouble.UNREACHABLE,
+                    address=deployment.address,
+                    deployment_id=deployment.id,
+                    invocations=self._waiting(deployment.address),
+                    since_ms=health.since_ms,
+                    reason=health.failure,
+                    is_latest=any(each.deployment.id == deployment.id for each in self._node.catalog.services.values()),
+                )
+
+    def _stranded(self) -> Iterable[pb.Trouble]:
+        """Return a trouble for each version and handler, with the reason of the invocation that was found first."""
+        found: dict[Origin, pb.Trouble] = {}
+        for mover in self._node.movers.values():
+            for origin, stays in mover.stranded.items():
+                if (deployment := self._node.catalog.deployments.get(origin.deployment_id)) is None:
+                    continue
+                invocation_id, stay = next(iter(stays.items()))
+                trouble = found.setdefault(origin, pb.Trouble(kind=pb.Trouble.STRANDED, address=deployment.address))
+                if not trouble.invocations or stay.since_ms < trouble.since_ms:
+                    trouble.deployment_id, trouble.service, trouble.handler = origin
+                    trouble.since_ms, trouble.reason = stay.since_ms, stay.reason
+                    trouble.invocation_id = encode_invocation_id(invocation_id)
+                    use = self._node.catalog.uses.get(origin.service)
+                    trouble.is_latest = not deployment.has_lost_workers and bool(use and use.share_of(deployment.id))
+                trouble.invocations += len(stays)
+        return found.values()
+
+    def _paused_partitions(self) -> Iterator[pb.Trouble]:
+        led = ((number, each.paused_since_ms) for number, each in self._node.processors.items() if each.is_leading)
+        paused = {number: since_ms for number, since_ms in led if since_ms is not None}
+        if paused:
+            yield pb.Trouble(kind=pb.Trouble.CLUSTER_PAUSED, partitions=sorted(paused), since_ms=min(paused.values()))
+
+    def _overloaded(self) -> Iterator[pb.Trouble]:
+        for service, each in self._node.admission.overloaded():
+            yield pb.Trouble(kind=pb.Trouble.OVERLOADED, service=service, since_ms=each.since_ms, reason=each.reason)
+
+    def _source_troubles(self) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each Kafka subscription or outbox table that is blocked or has no reader."""
+        for source in self.sources():
+            if kind := _SOURCE_KINDS.get(source.status):
+                yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
+
+    def _handler_troubles(self) -> Iterator[pb.Trouble]:
+        """Yield each handler's troubles: its invocations are paused, all its attempts fail, or some keep failing."""
+        stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
+        for partition, stalled in self._node.stalled.items():
+            for name, of_handler in stalled.handlers.items():
+                stalls.setdefault(name, []).append((partition, of_handler))
+        failing = {
+            name: attempts
+            for name, attempts in self._node.attempts.handlers.items()
+            if attempts.failed_in_a_row >= CONSECUTIVE_FAILURES_MIN
+        }
+        for name in stalls.keys() | failing.keys():
+            found = stalls.get(name, [])
+            paused = [(partition, each.paused) for partition, each in found if each.paused]
+            if paused:
+                yield self._stalled(pb.Trouble.PAUSED, name, paused)
+            persistent = [
+                (partition, each.failing_persistently) for partition, each in found if each.failing_persistently
+            ]
+            attempts = failing.get(name)
+            failing_count = sum(len(each.failing) + len(each.failing_persistently) for _, each in found)
+            if attempts is not None and (failing_count or (not paused and _is_recent(attempts.failing_since_ms))):
+                trouble = self._stalled(pb.Trouble.FAILING, name, persistent)
+                trouble.invocations, trouble.since_ms = failing_count, attempts.failing_since_ms
+                trouble.reason = attempts.last_failure
+                yield trouble
+            elif persistent:
+                yield self._stalled(pb.Trouble.BACKING_OFF, name, persistent)
+
+    def _schedule_troubles(self) -> Iterable[pb.Trouble]:
+        """Return one trouble for each condition and handler, because a handler may have a schedule per customer."""
+        found: dict[Key, pb.Trouble] = {}
+        for stalled in self._node.stalled.values():
+            for condition, service, handler, count, report in stalled.schedules.summary(time.time_ns() // 1_000_000):
+                trouble = pb.Trouble(kind=_SCHEDULE_KINDS[condition], service=service, handler=handler)
+                trouble.schedule, trouble.reason = report.schedule, report.reason
+                found.setdefault(trouble_key(trouble), trouble).schedules += count
+        return found.values()
+
+    def _stalled(
+        self, kind: pb.Trouble.Kind.ValueType, name: tuple[str, str], found: list[tuple[int, dict[bytes, int]]]
+    ) -> pb.Trouble:
+        """Build a trouble for the handler ``name``, with the failure of its longest-stalled invocation as the reason.
+
+        ``found`` has, for each partition, the ids of the invocations and the time at which each stalled.
+        """
+        trouble = pb.Trouble(kind=kind, service=name[0], handler=name[1], invocations=sum(len(ids) for _, ids in found))
+        if found:
+            since_ms, invocation_id, partition = min((*_oldest(ids), partition) for partition, ids in found)
+            processor = self._node.processors.get(partition)
+            row = None if processor is None else processor.invocation(invocation_id)
+            trouble.since_ms, trouble.invocation_id = since_ms, encode_invocation_id(invocation_id)
+            trouble.reason = (
+                BY_OPERATOR if row is None or row.last_failure is None else row.last_failure.failure.message
+            )
+        return trouble
+
+    # ------------------------------------------------------------ the log
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            try:
+                self._probe()
+                self._log_changes(self.troubles())
+            except Exception:
+                logger.exception("checking for problems that need attention failed")
+
+    def _probe(self) -> None:
+        """Probe the endpoints that are not known to be up, since they may not have been called for a while."""
+        for deployment in self.in_use():
+            if self._node.endpoints.health(deployment).up is not True:
+                self._node.endpoints.probe(deployment)
+
+    def _log_changes(self, troubles: list[pb.Trouble]) -> None:
+        """Log the troubles that are new, that have more paused invocations, or that have ended since the last check."""
+        now = time.monotonic()
+        current = {trouble_key(each): each for each in troubles if _is_worth_logging(each)}
+        for key, trouble in current.items():
+            known = self._logged.get(key)
+            if known is None:
+                logger.warning(
+                    "%s; %s", describe_trouble(trouble), with_address_option(remedy(trouble), self._node.cli_address)
+                )
+            elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
+                self._logged[key] = trouble, known[1]
+                continue
+            elif now - known[1] < REPEAT_LOG_SECONDS:
+                continue
+            else:
+                logger.warning("%s by now", describe_trouble(trouble))
+            self._logged[key] = trouble, now
+        for key in self._logged.keys() - current.keys():
+            trouble, _ = self._logged.pop(key)
+            # A trouble that has turned into one of these kinds is not over.
+            if not any((kind, *key[1:]) in current for kind in (pb.Trouble.PAUSED, *_SOURCE_KINDS.values())):
+                logger.info("%s", resolved_message(trouble))
+
+
+def trouble_key(trouble: pb.Trouble) -> Key:
+    """Return what identifies a trouble over time and across nodes."""
+    if trouble.kind in BLOCKAGES:
+        return trouble.kind, "", "", "", trouble.limit or trouble.invocation_id
+    return trouble.kind, trouble.service, trouble.handler, trouble.address, trouble.source
+
+
+def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:
+    """Return the time and id of the oldest invocation. The dictionary is in insertion order."""
+    invocation_id = next(iter(ids))
+    return ids[invocation_id], invocation_id
+
+
+def _is_recent(since_ms: int) -> bool:
+    """Return whether the failures are recent, so that a handler that is no longer called is not reported forever."""
+    return time.time_ns() // 1_000_000 - since_ms < 10 * 60_000
+
+
+def _is_worth_logging(trouble: pb.Trouble) -> bool:
+    """Return whether a trouble is worth logging. An endpoint may be down briefly for a restart."""
+    if trouble.kind != pb.Trouble.UNREACHABLE:
+        return True
+    is_handover = version_at(trouble.address) is not None and not trouble.is_latest
+    lasted_ms = time.time_ns() // 1_000_000 - trouble.since_ms
+    return lasted_ms >= (HANDOVER_LOGGED_MS_MIN if is_handover else OUTAGE_LOGGED_MS_MIN)

@@ -1,0 +1,85 @@
+"""The public logs that a node hosts, each backed by one Raft group of its log node.
+
+A *public log* is a replicated append-only log of records that clients use directly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+
+from holdfast_cluster.core.config.config import Config
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.public.errors import LogNotLed, NotReady, UnknownLog
+from holdfast_log.public.options import PublicLogOptions
+from holdfast_log.public.public_log import PublicLog
+from holdfast_log.public.reader import LogReader
+from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.runtime.files import Disk
+from holdfast_log.types import public_log_group
+
+
+def public_log_options(config: Config) -> PublicLogOptions:
+    return PublicLogOptions(record_bytes_max=config.log.record_max_bytes)
+
+
+class PublicLogs:
+    """The hosted public logs by number; empty until `open`."""
+
+    def __init__(self, options: PublicLogOptions, disk: Disk | None = None) -> None:
+        self.options = options
+        self.leader_elsewhere: Callable[[int], str | None] = lambda number: None
+        """Returns the desired leader of a log that this node does not host."""
+        self._disk = disk or FileDisk()
+        self._logs: dict[int, PublicLog] = {}
+        self._count = 0
+        self._opened = False
+        self._wal_read_lock = asyncio.Lock()
+
+    def open(self, node: LogNode, count: int) -> None:
+        """Open the hosted ones among the cluster's ``count`` logs. Call this before the log node starts."""
+        self._count = count
+        for number in range(count):
+            if public_log_group(number) in node.hosted:
+                self.host(node, number)
+        self._opened = True
+
+    def __iter__(self) -> Iterator[PublicLog]:
+        """Iterate over the logs that this node hosts."""
+        return iter(self._logs.values())
+
+    def host(self, node: LogNode, number: int) -> None:
+        """Start serving a log whose group this node hosts."""
+        group, call_soon = node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
+        log = self._logs[number] = PublicLog(number, group, self.options, disk=self._disk, call_soon=call_soon)
+        log.start()
+
+    def leave(self, number: int) -> None:
+        """Stop serving a log that has moved to other nodes."""
+        self._logs.pop(number).close()
+
+    def get(self, number: int) -> PublicLog:
+        """Return a log that this node hosts. Raises UnknownLog, LogNotLed or NotReady."""
+        if not self._opened:
+            raise NotReady("the node is starting")
+        if number >= self._count:
+            raise UnknownLog(number, self._count)
+        log = self._logs.get(number)
+        if log is None:
+            raise LogNotLed(number, self.leader_elsewhere(number))
+        return log
+
+    def readable(self, number: int) -> PublicLog:
+        """Return a log whose first and next offsets are known. Raises UnknownLog, LogNotLed or NotReady."""
+        log = self.get(number)
+        if not log.readable:
+            raise NotReady(f"this node is still reading log {number}")
+        return log
+
+    def reader(self, log: PublicLog, offset: int) -> LogReader:
+        return LogReader(log, offset, self._wal_read_lock)
+
+    def close(self) -> None:
+        """Refuse new requests, and wake the readers that wait for records."""
+        for log in self._logs.values():
+            log.close()

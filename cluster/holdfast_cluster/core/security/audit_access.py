@@ -1,0 +1,21 @@
+"""What a caller sees of the audit log, in listings and in SQL alike."""
+
+from __future__ import annotations
+
+from holdfast_cluster.core.security.caller import Caller
+from holdfast_partition_processor.model.audit import WHOLE_CLUSTER, whole_namespace
+from holdfast_proto.namespaces import namespace_of
+
+
+def may_read_record(reader: Caller, author: str, service: str) -> bool:
+    """Return whether a request may see a record, given the record's ``caller`` and stored ``service``."""
+    if namespace_of(service) != reader.namespace:
+        return False
+    if author == reader.name:
+        return True
+    return reader.reaches_cluster if service == WHOLE_CLUSTER else reader.covers(service)
+
+
+def single_service(service: str) -> str:
+    """Return a record's stored ``service`` if it names one, or else an empty string."""
+    return "" if service == whole_namespace(namespace_of(service)) else service

@@ -1,0 +1,295 @@
+"""Checks the tokens of HTTP and gRPC requests, and determines their namespace. Without tokens it does only the latter.
+
+A guard checks the permission of the token's role. It refuses a token that is limited to services or namespaces, unless
+the handler has declared that it checks them itself; such a handler gets the `Caller` from `http_caller` or
+`grpc_caller`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from contextvars import ContextVar
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from holdfast_cluster.core.http.message import (
+    ANONYMOUS_BODY_BYTES_MAX,
+    INTERNAL_ERROR,
+    Refused,
+    Request,
+    Responder,
+    Screening,
+    loggable,
+    screen,
+)
+from holdfast_cluster.core.http.server_state import Handler
+from holdfast_cluster.core.security.caller import ANYONE, Caller, ForbiddenNamespace
+from holdfast_cluster.core.security.denials import Denial
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.tokens import Access, Credential, Refusal, Tokens
+from holdfast_proto.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
+
+logger = logging.getLogger(__name__)
+
+SIGN_ON_METADATA = "holdfast-sign-on-bin"
+"""The trailing gRPC metadata that tells a client whose token is not accepted where to get one."""
+OPERATOR_METADATA = "x-holdfast-operator"
+"""With this gRPC metadata, Attach and Signal reach private invocations, and need an operator's token."""
+
+_NAMESPACE_HEADER = NAMESPACE_HEADER.encode()
+
+Needed = Permission | Callable[[Request], Permission]
+
+
+def guard_http(
+    handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes, checks_services: bool = False
+) -> Handler:
+    """Wrap a handler with the token check. ``open_targets`` need no token, nor do browsers' OPTIONS requests."""
+    if tokens is None:
+        return _OpenGuard(handler)
+    return _HttpGuard(handler, tokens, needed, open_targets, checks_services)
+
+
+def http_caller(request: Request) -> Caller:
+    return request.caller if isinstance(request.caller, Caller) else ANYONE
+
+
+def route_of(request: Request) -> str:
+    """Describe a request for a `Denial`."""
+    return (request.method + b" " + loggable(request.target)).decode("latin-1")
+
+
+def named_namespace(request: Request) -> str | None:
+    named = request.headers.get(_NAMESPACE_HEADER)
+    return None if named is None else named.decode("latin-1")
+
+
+_responding: set[asyncio.Task[None]] = set()
+"""The event loop has only weak references to its tasks."""
+
+
+def respond_later(responding: Coroutine[Any, Any, None], responder: Responder) -> asyncio.Task[None]:
+    """Run a coroutine that answers a request, and answer with 500 if it fails."""
+
+    def finish(task: asyncio.Task[None]) -> None:
+        _responding.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("a request failed", exc_info=error)
+            responder.refuse(500, INTERNAL_ERROR)
+
+    task = asyncio.create_task(responding)
+    _responding.add(task)
+    task.add_done_callback(finish)
+    return task
+
+
+def _credential(request: Request) -> Credential:
+    if isinstance(request.caller, Access | Refusal):
+        return request.caller
+    raw = request.headers.get(b"authorization")
+    return None if raw is None else raw.decode("latin-1")
+
+
+def _in_namespace(caller: Caller, request: Request) -> Caller:
+    """Apply the request's namespace header, and remove it so that handlers don't see it. Raises Refused."""
+    named = request.headers.pop(_NAMESPACE_HEADER, None)
+    try:
+        return caller.choose(None if named is None else named.decode("latin-1"))
+    except BadNamespace as error:
+        raise Refused(400, str(error)) from None
+    except ForbiddenNamespace as error:
+        raise Refused(403, str(error)) from None
+
+
+class _OpenGuard(Screening):
+    """The guard of a node without tokens, where a request may name any namespace."""
+
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
+
+    def screen(self, request: Request) -> bool:
+        return screen(self._handler, request)
+
+    def __call__(self, request: Request, responder: Responder) -> None:
+        if _NAMESPACE_HEADER in request.headers:
+            try:
+                request.caller = _in_namespace(ANYONE, request)
+            except Refused as refused:
+                responder.refuse(refused.status, refused.message)
+                return
+        self._handler(request, responder)
+
+
+class _HttpGuard(Screening):
+    def __init__(
+        self, handler: Handler, tokens: Tokens, needed: Needed, open_targets: tuple[bytes, ...], checks_services: bool
+    ) -> None:
+        self._checks_services = checks_services
+        self._handler = handler
+        self._tokens = tokens
+        self._needed = needed
+        self._open_targets = open_targets
+
+    def screen(self, request: Request) -> bool:
+        if not self._lacks_key(request):
+            return self._authorize(request)
+        length = request.headers.get(b"content-length", b"")
+        if length.isdigit() and len(length) < 10 and int(length) <= ANONYMOUS_BODY_BYTES_MAX:
+            return False
+        raise Refused(*Refusal.KEYS_UNAVAILABLE.value)  # No large body is read for a token that may be forged.
+
+    def __call__(self, request: Request, responder: Responder) -> None:
+        if self._lacks_key(request):
+            responder.on_disconnect = respond_later(self._handle_with_new_keys(request, responder), responder).cancel
+        else:
+            self._handle(request, responder)
+
+    def _lacks_key(self, request: Request) -> bool:
+        tokens = self._tokens
+        return tokens.sign_on is not None and tokens.authenticate(_credential(request)) is Refusal.UNKNOWN_KEY
+
+    async def _handle_with_new_keys(self, request: Request, responder: Responder) -> None:
+        request.caller = await self._tokens.authenticate_waiting(_credential(request))
+        responder.on_disconnect = None
+        self._handle(request, responder)
+
+    def _handle(self, request: Request, responder: Responder) -> None:
+        try:
+            self._authorize(request)
+        except Refused as refused:
+            responder.refuse(refused.status, refused.message)
+        else:
+            self._handler(request, responder)
+
+    def _authorize(self, request: Request) -> bool:
+        """Check the request's token and return True, or return False if it needs none. Raises Refused."""
+        if request.method == b"OPTIONS" or request.target in self._open_targets:
+            return False
+        tokens, needed = self._tokens, self._needed
+        given, named = _credential(request), named_namespace(request)
+        # The header is removed, because the remaining ones are stored with the invocation and shown to its handler.
+        request.headers.pop(b"authorization", None)
+        permission = needed if isinstance(needed, Permission) else needed(request)
+        caller = tokens.admit(given, permission, named)
+        if isinstance(caller, Refusal):
+            tokens.report(given, named, route_of(request), caller.message(permission))
+            raise Refused(caller.value[0], caller.message(permission))
+        try:
+            if not self._checks_services and not caller.reaches_cluster:
+                raise Refused(403, caller.needs_cluster("this route"))
+            request.caller = _in_namespace(caller, request)
+        except Refused as refused:
+            if refused.status == 403:
+                tokens.deny(Denial(caller, route_of(request), refused.message))
+            raise
+        if isinstance(given, Access):  # The fast path could not repeat the check that has produced it.
+            request.head = None
+        if request.head is not None:  # A cached head includes the token, which may later expire or be changed.
+            request.head.is_allowed = lambda: tokens.peek(given, permission, named) is caller
+        return True
+
+
+STREAM_REFUSAL_SECONDS = 1.0
+"""Delay before a request stream is refused. A client that is about to write its first message would otherwise report
+that writing failed, instead of why."""
+_STATUS = {
+    400: grpc.StatusCode.INVALID_ARGUMENT,
+    401: grpc.StatusCode.UNAUTHENTICATED,
+    403: grpc.StatusCode.PERMISSION_DENIED,
+    503: grpc.StatusCode.UNAVAILABLE,
+}
+METHOD_KINDS: dict[tuple[bool, bool], Callable[..., Any]] = {
+    (False, False): grpc.unary_unary_rpc_method_handler,
+    (False, True): grpc.unary_stream_rpc_method_handler,
+    (True, False): grpc.stream_unary_rpc_method_handler,
+    (True, True): grpc.stream_stream_rpc_method_handler,
+}
+"""gRPC's handler factories, by whether the request and the response are streams."""
+
+
+_HEALTH_PREFIX = "/grpc.health.v1.Health/"
+_REFLECTION_PREFIX = "/grpc.reflection."
+_CALLER = ContextVar("caller", default=ANYONE)
+"""gRPC runs the interceptors and the handler of a call in one context of their own."""
+
+
+def grpc_caller() -> Caller:
+    """Return the sender of the gRPC call whose handler is running."""
+    return _CALLER.get()
+
+
+class GrpcGuard(grpc.aio.ServerInterceptor):
+    """Checks the token of each gRPC call. A streaming call is checked once, when it starts."""
+
+    def __init__(
+        self, tokens: Tokens | None, permissions: Mapping[str, Permission], checks_services: Collection[str] = ()
+    ) -> None:
+        """Both ``permissions`` and ``checks_services`` name a method by its path, ``/package.Service/Method``."""
+        self._checks_services = checks_services
+        self._tokens = tokens
+        self._permissions = permissions
+
+    def permission_for(self, path: str) -> Permission | None:
+        """Return what a method requires, or None if it needs no token. An undeclared method is for admins only."""
+        if path.startswith(_HEALTH_PREFIX):
+            return None
+        if path.startswith(_REFLECTION_PREFIX):
+            return Permission.DESCRIBE
+        return self._permissions.get(path, Permission.ADMINISTER)
+
+    def _challenge(self, verdict: Caller | Refusal) -> tuple[tuple[str, bytes], ...]:
+        sign_on = None if self._tokens is None else self._tokens.sign_on
+        is_accepted = isinstance(verdict, Caller) or verdict in (Refusal.FORBIDDEN, Refusal.NO_NAMESPACE)
+        return () if sign_on is None or is_accepted else ((SIGN_ON_METADATA, sign_on.challenge()),)
+
+    async def intercept_service(
+        self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
+    ) -> Any:
+        path = details.method.removesuffix(METHOD_SUFFIX)
+        handler, needed = await continuation(details), self.permission_for(path)
+        if handler is None or needed is None:
+            return handler
+        metadata = details.invocation_metadata
+        named = [str(value) for name, value in metadata if name == NAMESPACE_HEADER]
+        if self._tokens is None and not named:
+            return handler
+        if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in metadata):
+            needed = Permission.OPERATE
+        given = next((value for name, value in metadata if name == "authorization" and isinstance(value, str)), None)
+        namespace = ",".join(named) if named else None
+        caller = ANYONE if self._tokens is None else await self._tokens.admit_waiting(given, needed, namespace)
+        if isinstance(caller, Refusal):
+            status, message = _STATUS[caller.value[0]], caller.message(needed)
+        elif needed is Permission.DESCRIBE:
+            return handler
+        elif caller.reaches_cluster or path in self._checks_services:
+            try:
+                chosen = caller.choose(namespace)
+                if chosen.namespace and path not in self._checks_services:
+                    raise BadNamespace(chosen.needs_no_namespace(path.rpartition(".")[2]))
+                _CALLER.set(chosen)
+                return handler
+            except BadNamespace as error:
+                status, message = grpc.StatusCode.INVALID_ARGUMENT, str(error)
+            except ForbiddenNamespace as error:
+                status, message = grpc.StatusCode.PERMISSION_DENIED, str(error)
+        else:
+            status = grpc.StatusCode.PERMISSION_DENIED
+            message = caller.needs_cluster(path.rpartition(".")[2])
+        if self._tokens is not None and status is not grpc.StatusCode.INVALID_ARGUMENT:
+            if isinstance(caller, Refusal):
+                self._tokens.report(given, namespace, path.rpartition(".")[2], message)
+            else:
+                self._tokens.deny(Denial(caller, path.rpartition(".")[2], message))
+
+        async def refuse(asked: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+            if handler.request_streaming:
+                await asyncio.sleep(STREAM_REFUSAL_SECONDS)
+            await context.abort(status, message, self._challenge(caller))
+
+        # Always a streaming handler, because gRPC receives the whole message before it calls a unary one.
+        return METHOD_KINDS[True, handler.response_streaming](refuse)

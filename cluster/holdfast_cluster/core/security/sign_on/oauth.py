@@ -1,0 +1,217 @@
+"""The requests to a provider: discovery, and the code flow with PKCE (RFC 7636). They block, so nodes use threads."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import ssl
+import time
+import urllib.request
+from base64 import b64encode, urlsafe_b64encode
+from collections.abc import Mapping
+from http.client import HTTPException
+from typing import TypeVar
+from urllib.error import HTTPError
+from urllib.parse import parse_qsl, quote_plus, urlencode, urlsplit
+
+import msgspec
+
+from holdfast_cluster.core.config.rules import is_loopback
+from holdfast_cluster.core.http.redirects import NoRedirects
+from holdfast_proto.text import one_line
+from holdfast_proto.version import VERSION
+
+T = TypeVar("T")
+
+REQUEST_SECONDS_MAX = 10.0
+RESPONSE_BYTES_MAX = 1024 * 1024
+"""Room for hundreds of keys with their certificates."""
+
+
+class SignOnFailed(Exception):
+    """The provider has refused, or its response is not acceptable. The message holds no secret."""
+
+
+class ProviderUnavailable(SignOnFailed):
+    """The provider gave no usable response, so a later attempt may succeed."""
+
+
+class Endpoints(msgspec.Struct, frozen=True):
+    """The fields of a discovery document. A provider for machines only, such as Kubernetes, has just the first two."""
+
+    issuer: str
+    jwks_uri: str
+    authorization_endpoint: str = ""
+    token_endpoint: str = ""
+    revocation_endpoint: str = ""
+    scopes_supported: tuple[str, ...] = ()
+
+
+class Issued(msgspec.Struct, frozen=True):
+    """A response of the token endpoint."""
+
+    access_token: str = ""
+    id_token: str = ""
+    refresh_token: str | None = None
+
+
+class _Error(msgspec.Struct, frozen=True):
+    error: str
+    error_description: str = ""
+
+    def failure(self) -> SignOnFailed:
+        reason = ": ".join(filter(None, (self.error, self.error_description)))
+        return SignOnFailed(f"the provider refused: {one_line(reason, 300)}")
+
+
+class Client(msgspec.Struct, frozen=True):
+    """The public details of a client that is registered with the provider."""
+
+    issuer: str
+    client_id: str
+    audience: str | None
+    scopes: tuple[str, ...]
+    parameters: dict[str, str]
+
+    def bearer(self, issued: Issued) -> str:
+        """Return the token that nodes accept. Raises SignOnFailed."""
+        kind, token = ("ID", issued.id_token) if self.audience is None else ("access", issued.access_token)
+        if token.count(".") != 2:
+            raise SignOnFailed(f"the provider issued no {kind} token that is a signed JWT; see docs/sign-on.md")
+        return token
+
+
+class CodeFlow(msgspec.Struct, frozen=True):
+    """One sign-in. Its state, nonce and verifier derive from one secret, so another node can finish it."""
+
+    client: Client
+    redirect_uri: str
+    secret: bytes
+
+    @property
+    def nonce(self) -> str:
+        return self._derive(b"nonce")
+
+    def url(self, endpoints: Endpoints, *, offline: bool = False) -> str:
+        """Return the provider's page. ``offline`` asks for a refresh token. Raises SignOnFailed."""
+        endpoint = endpoints.authorization_endpoint
+        check_url(endpoint)
+        offline = offline and "offline_access" in endpoints.scopes_supported
+        query = {
+            **({"prompt": "consent"} if offline else {}),  # OpenID Connect requires it for that scope.
+            **self.client.parameters,
+            "response_type": "code",
+            "client_id": self.client.client_id,
+            "redirect_uri": self.redirect_uri,
+            "scope": " ".join(dict.fromkeys(["openid", *self.client.scopes, *(["offline_access"] if offline else [])])),
+            "state": self._derive(b"state"),
+            "nonce": self.nonce,
+            "code_challenge": base64url(hashlib.sha256(self._derive(b"verifier").encode()).digest()),
+            "code_challenge_method": "S256",
+        }
+        return endpoint + ("&" if "?" in endpoint else "?") + urlencode(query)
+
+    def is_answered_by(self, query: str) -> bool:
+        return hmac.compare_digest(dict(parse_qsl(query)).get("state", "").encode(), self._derive(b"state").encode())
+
+    def grant(self, query: str) -> dict[str, str]:
+        """Return the token request for the query with which the browser came back. Raises SignOnFailed."""
+        given = dict(parse_qsl(query))
+        if not self.is_answered_by(query) or given.get("iss", self.client.issuer) != self.client.issuer:
+            raise SignOnFailed("this response belongs to another sign-in; try again")
+        if "code" not in given:
+            raise _Error(given.get("error", "no code"), given.get("error_description", "")).failure()
+        return {
+            "grant_type": "authorization_code",
+            "code": given["code"],
+            "redirect_uri": self.redirect_uri,
+            "code_verifier": self._derive(b"verifier"),
+        }
+
+    def _derive(self, purpose: bytes) -> str:
+        return base64url(hmac.digest(self.secret, purpose, "sha256"))
+
+
+class ProviderApi:
+    """The HTTP interface of a provider. Each method raises SignOnFailed."""
+
+    def __init__(self, issuer: str, ca: str | None = None) -> None:
+        """Raises OSError if ``ca`` can't be loaded."""
+        self.issuer = issuer
+        https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=ca))
+        proxies = urllib.request.ProxyHandler({} if is_loopback(urlsplit(issuer).hostname or "") else None)
+        self._opener = urllib.request.build_opener(NoRedirects(), https, proxies)
+
+    def discover(self) -> Endpoints:
+        endpoints = self.get(self.issuer.removesuffix("/") + "/.well-known/openid-configuration", Endpoints)
+        if endpoints.issuer != self.issuer:
+            raise SignOnFailed(f"the provider's issuer is {endpoints.issuer[:200]!r}, not {self.issuer!r}")
+        return endpoints
+
+    def get(self, url: str, kind: type[T]) -> T:
+        return _decode(url, self._send(url), kind)
+
+    def redeem(self, endpoints: Endpoints, client: Client, grant: Mapping[str, str], secret: str = "") -> Issued:
+        """Exchange a code or a refresh token for tokens."""
+        form = {**client.parameters, **grant}
+        if secret:
+            basic = b64encode(f"{quote_plus(client.client_id)}:{quote_plus(secret)}".encode()).decode()
+            body = self._send(endpoints.token_endpoint, form, authorization=f"Basic {basic}")
+        else:
+            body = self._send(endpoints.token_endpoint, form | {"client_id": client.client_id})
+        return _decode(endpoints.token_endpoint, body, Issued)
+
+    def revoke(self, endpoints: Endpoints, client: Client, refresh_token: str) -> None:
+        form = {"token": refresh_token, "token_type_hint": "refresh_token", "client_id": client.client_id}
+        self._send(endpoints.revocation_endpoint, form)
+
+    def _send(self, url: str, form: Mapping[str, str] | None = None, **headers: str) -> bytes:
+        check_url(url)
+        headers |= {"accept": "application/json", "user-agent": f"holdfast/{VERSION}"}
+        request = urllib.request.Request(url, None if form is None else urlencode(form).encode(), headers)
+        try:
+            status, body = self._exchange(request)
+        except (OSError, HTTPException, ValueError) as error:
+            raise ProviderUnavailable(f"{url} does not respond: {getattr(error, 'reason', error)}") from error
+        if form is not None and status in (400, 401, 403):
+            raise _decode(url, body, _Error).failure()
+        if status not in (200, 204):
+            raise ProviderUnavailable(f"{url} responds with HTTP {status}")
+        return body
+
+    def _exchange(self, request: urllib.request.Request) -> tuple[int, bytes]:
+        deadline, body = time.monotonic() + REQUEST_SECONDS_MAX, bytearray()
+        try:
+            response = self._opener.open(request, timeout=REQUEST_SECONDS_MAX)
+        except HTTPError as error:
+            response = error
+        with response:
+            while piece := response.read1(RESPONSE_BYTES_MAX):
+                body += piece
+                if len(body) > RESPONSE_BYTES_MAX or time.monotonic() > deadline:
+                    raise ProviderUnavailable(f"the response of {request.full_url} is too large or too slow")
+            return response.status, bytes(body)
+
+
+def check_url(url: str) -> None:
+    """Raise SignOnFailed unless nobody on the network can read or forge what is exchanged with ``url``."""
+    try:
+        parts = urlsplit(url)
+        is_safe = parts.hostname and (
+            parts.scheme == "https" or (parts.scheme == "http" and is_loopback(parts.hostname))
+        )
+    except ValueError:
+        is_safe = False
+    if not (is_safe and url.isascii() and url.isprintable()) or set(url) & set(' "\\#'):
+        raise SignOnFailed(f"{url[:200]!r} must be an https:// URL, or an http:// URL on the loopback interface")
+
+
+def _decode(url: str, body: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProviderUnavailable(f"the response of {url} is not what OpenID Connect specifies: {error}") from error
+
+
+def base64url(data: bytes) -> str:
+    return urlsafe_b64encode(data).rstrip(b"=").decode()

@@ -1,0 +1,477 @@
+"""Bearer tokens, and the file that lists their hashes and roles.
+
+::
+
+    hf_prometheus_Jx0aC…          the token, known to its holder only
+       └─ name ──┘ └ secret       its entry in the file: [prometheus] role = "read-only", sha256 = "…" of the token
+
+A token has 256 random bits, so an unsalted hash reveals nothing about it. The name selects the entry, so each request
+needs one constant-time comparison of hashes, and log lines can identify the caller.
+
+Any other bearer token is passed to the sign-on provider's checks, if there is a provider.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+import shutil
+import stat
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from enum import Enum
+from hmac import compare_digest
+from pathlib import Path
+from secrets import token_urlsafe
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast_cluster.core.config.loading import parse_toml
+from holdfast_cluster.core.security.caller import HOW_TO_CHOOSE, Caller, ForbiddenNamespace
+from holdfast_cluster.core.security.denials import UNIDENTIFIED, Denial
+from holdfast_cluster.core.security.permissions import (
+    ROLES,
+    ROLES_THAT_NAME_SERVICES,
+    ROLES_WITHOUT_PAYLOADS,
+    Permission,
+    roles_with,
+)
+from holdfast_cluster.core.security.private_files import open_private
+from holdfast_proto.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
+from holdfast_proto.text import Unreadable, read
+from holdfast_proto.workers import covers
+
+TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
+NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,40}")
+SERVICE_PATTERN = re.compile(r"\*|[A-Za-z_][A-Za-z0-9._-]*\*?")
+SHA256 = re.compile(r"[0-9a-f]{64}")
+
+
+class BadEntry(ValueError):
+    """An entry of the file is invalid. The message names the entry and the problem."""
+
+
+class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    role: str
+    sha256: str
+    expires: datetime | None = None
+    """Always has a time zone."""
+    services: tuple[str, ...] | None = None
+    """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
+    namespaces: tuple[str, ...] | None = None
+    """The namespaces to which the role is limited, as users write them, or ``*`` for all; see `caller_with`."""
+
+    def covers(self, service: str) -> bool:
+        return self.services is None or covers(self.services, service)
+
+    def caller(self, name: str) -> Caller:
+        return caller_with(name, self.role, self.services, self.namespaces)
+
+    @property
+    def has_expired(self) -> bool:
+        return self.expires is not None and self.expires <= datetime.now(UTC)
+
+
+class Access(msgspec.Struct, frozen=True):
+    """What the holder of an authentic token may do. The token may have expired."""
+
+    name: str
+    reference: str
+    """Stands for the token in what nodes sign; see `Tokens.resolve`. It is no secret."""
+    rights: tuple[tuple[Entry, Caller], ...]
+    """One for a token of the file. A provider's token has one for each grant that it matches, in their order."""
+
+    @staticmethod
+    def of(name: str, reference: str, entries: Iterable[Entry]) -> Access:
+        return Access(
+            name, reference, tuple((each, replace(each.caller(name), reference=reference)) for each in entries)
+        )
+
+    @property
+    def entry(self) -> Entry:
+        """The first entry. All have the same hash and expiry."""
+        return self.rights[0][0]
+
+    @property
+    def namespaces(self) -> list[str] | None:
+        """The namespaces in which it has a role, as users write them. None means all."""
+        lists = [caller.namespaces for _, caller in self.rights]
+        return None if None in lists else list({display_name(name): None for each in lists for name in each or ()})
+
+    def select(self, named: str | None) -> tuple[Entry, Caller]:
+        """Return the first rights that allow the namespace in a header, or else some whose `Caller.choose` refuses."""
+        if len(self.rights) > 1:
+            for entry, caller in self.rights:
+                if caller.namespaces is None or (named or DEFAULT_NAME) in map(display_name, caller.namespaces):
+                    return entry, caller
+        return self.rights[0]
+
+
+def caller_with(name: str, role: str, services: Sequence[str] | None, namespaces: Sequence[str] | None) -> Caller:
+    """Return the caller that has these checked rights, before its request has chosen a namespace.
+
+    Without a list of namespaces only an admin of all services may leave the default one, so that a new namespace is
+    closed to the tokens that exist.
+    """
+    patterns = None if services is None or "*" in services else tuple(services)
+    caller = Caller(name, patterns, payloads=role not in ROLES_WITHOUT_PAYLOADS)
+    if namespaces is None:
+        return caller if role == "admin" and patterns is None else replace(caller, namespaces=(DEFAULT,))
+    if "*" in namespaces:
+        return caller
+    allowed = tuple(dict.fromkeys(map(parse_namespace, namespaces)))
+    return replace(caller, namespace=allowed[0], namespaces=allowed, is_tenant=True)
+
+
+def check_namespaces(namespaces: Sequence[str] | None) -> None:
+    """Raise BadEntry unless a token can have this list of namespaces."""
+    if namespaces is None or list(namespaces) == ["*"]:
+        return
+    if not namespaces or "*" in namespaces:
+        raise BadEntry("name at least one namespace, or only * for all")
+    try:
+        for name in namespaces:
+            parse_namespace(name)
+    except BadNamespace as error:
+        raise BadEntry(str(error)) from None
+
+
+def check_services(role: str, services: Sequence[str] | None) -> None:
+    """Raise BadEntry unless a token of this role can have this list of services."""
+    if not services and (role in ROLES_THAT_NAME_SERVICES or services is not None):
+        raise BadEntry(f"the role {role} needs at least one service, or * for all")
+    for pattern in services or ():
+        if not SERVICE_PATTERN.fullmatch(pattern):
+            raise BadEntry(f"{pattern[:80]!r} is neither the name of one service nor a prefix followed by *")
+
+
+def check_entries(entries: Mapping[str, Entry]) -> None:
+    """Raises BadEntry."""
+    for name, entry in entries.items():
+        if not NAME.fullmatch(name):
+            raise BadEntry(f"[{name}]: a name has 1 to 41 characters from a-z, 0-9 and -, and does not start with -")
+        if entry.role not in ROLES:
+            raise BadEntry(f"[{name}] role = {entry.role!r}: expected one of {', '.join(ROLES)}")
+        if not SHA256.fullmatch(entry.sha256):
+            raise BadEntry(f"[{name}] sha256: must have 64 hexadecimal digits, in lower case")
+        try:
+            check_services(entry.role, entry.services)
+        except BadEntry as error:
+            raise BadEntry(f"[{name}] services: {error}") from None
+        try:
+            check_namespaces(entry.namespaces)
+        except BadEntry as error:
+            raise BadEntry(f"[{name}] namespaces: {error}") from None
+
+
+def digest(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+# ---------------------------------------------------------------- the file
+
+
+logger = logging.getLogger(__name__)
+
+RELOAD_INTERVAL_SECONDS = 1.0
+"""Minimum interval between two checks of the file for changes. Requests trigger the checks."""
+
+
+LOG_INTERVAL_SECONDS = 10.0
+"""Minimum interval between two log lines about refused requests."""
+
+
+PROVIDER_TOKEN_CHARACTERS_MAX = 16_384
+
+
+class TokensError(OSError):
+    """The file of tokens can't be used. The message explains why."""
+
+
+class Refusal(Enum):
+    """Why a request is refused: the HTTP status and the message."""
+
+    UNKNOWN = (401, "a known token is needed: Authorization: Bearer hf_...")
+    EXPIRED = (401, "this token has expired: ask for a new one")
+    FORBIDDEN = (403, "the role of this token does not allow that")
+    # The rest concern only the tokens of a sign-on provider.
+    TOO_LONG = (
+        401,
+        f"this token exceeds the limit of {PROVIDER_TOKEN_CHARACTERS_MAX:,} characters; "
+        "have the provider include fewer groups or claims",
+    )
+    WRONG_ISSUER = (401, "this token was issued by another provider")
+    WRONG_AUDIENCE = (401, "this token was issued for another audience")
+    INVALID = (401, "the signature, the algorithm or a required claim of this token is not valid")
+    UNKNOWN_KEY = (401, "this token is signed with a key that the provider does not publish")
+    KEYS_UNAVAILABLE = (503, "the key of this token could not be fetched from the provider yet; try again")
+    NO_GRANT = (403, "no grant in the sign-on file gives this user a role")
+    NO_NAMESPACE = (400, f"this user has roles in several namespaces; choose one with {HOW_TO_CHOOSE}")
+
+    def message(self, needed: Permission) -> str:
+        """Return the message for the sender of a request that requires this permission."""
+        if self is not Refusal.FORBIDDEN:
+            return str(self.value[1])
+        roles = roles_with(needed)
+        return f"{self.value[1]}; it needs {'the role' if len(roles) == 1 else 'one of the roles'} {', '.join(roles)}"
+
+
+class SignOn(Protocol):
+    """The checks of a provider's tokens. Their implementation needs an extra, so it is imported only if it is used."""
+
+    on_changed: Callable[[], None]
+    """Called when the grants have changed, before a request can use them."""
+
+    def grants(self) -> dict[str, Entry]:
+        """Return the grants, by a description of whom they apply to."""
+
+    def verify(self, token: str) -> Access | Refusal: ...
+
+    def resolve(self, reference: str) -> Access | None: ...
+
+    async def refresh_keys(self) -> bool:
+        """Fetch the provider's keys, and return whether that has succeeded."""
+
+    def challenge(self) -> bytes:
+        """Return the JSON that tells `holdfast login` where to sign in."""
+
+
+Credential = str | Access | Refusal | None
+"""A request's Authorization header, or what an earlier check of its token or session has returned."""
+
+
+class Tokens:
+    """The tokens in a file, which is reloaded when it changes, and those of a sign-on provider.
+
+    The parameter ``named`` is a request's namespace header, on which the role of a provider's token depends.
+    """
+
+    def __init__(self, path: str | None, sign_on: SignOn | None = None) -> None:
+        """Raises TokensError."""
+        self.refused = Counter[Refusal]()
+        self.on_denied: Callable[[Denial], None] = lambda _: None
+        self.on_changed: Callable[[Mapping[str, Entry]], None] = lambda _: None
+        """Called with the entries of a changed file, before a request can use them."""
+        self.sign_on = sign_on
+        self._file = None if path is None else _TokenFile(path, self._announce_change)
+        if sign_on is not None:
+            sign_on.on_changed = self._announce_change
+        self._next_log = 0.0
+        self._unlogged = 0
+
+    def authenticate(self, given: Credential) -> Access | Refusal:
+        if not isinstance(given, str):
+            return Refusal.UNKNOWN if given is None else given
+        scheme, _, token = given.partition(" ")
+        if scheme.lower() != "bearer":
+            return Refusal.UNKNOWN
+        match = TOKEN.fullmatch(token := token.strip())
+        if match is None:
+            return Refusal.UNKNOWN if self.sign_on is None else self.sign_on.verify(token)
+        access = None if self._file is None else self._file.current().get(match[1])
+        return access if access is not None and compare_digest(digest(token), access.entry.sha256) else Refusal.UNKNOWN
+
+    def entries(self) -> Mapping[str, Entry]:
+        """Return the entries of the file, and the provider's grants in the same form."""
+        listed = {} if self._file is None else {name: each.entry for name, each in self._file.current().items()}
+        return listed if self.sign_on is None else listed | self.sign_on.grants()
+
+    def _announce_change(self) -> None:
+        self.on_changed(self.entries())
+
+    def deny(self, denial: Denial) -> None:
+        """Count and report a request that `admit` has passed, but that goes beyond its services or namespaces."""
+        self.refused[Refusal.FORBIDDEN] += 1
+        self.on_denied(denial)
+
+    def report(self, given: Credential, named: str | None, what: str, reason: str) -> None:
+        """Report a request that `admit` has refused, in the namespace that it names if its token allows that."""
+        caller = UNIDENTIFIED
+        if isinstance(access := self.authenticate(given), Access):
+            _, caller = access.select(named)
+            with suppress(BadNamespace, ForbiddenNamespace):
+                caller = caller.choose(named)
+        self.on_denied(Denial(caller, what, reason))
+
+    async def authenticate_waiting(self, given: Credential) -> Access | Refusal:
+        """Like `authenticate`, but ask the provider for a key that is not known yet."""
+        found = self.authenticate(given)
+        if found is not Refusal.UNKNOWN_KEY or self.sign_on is None:
+            return found
+        is_current = await self.sign_on.refresh_keys()
+        found = self.authenticate(given)
+        return Refusal.KEYS_UNAVAILABLE if found is Refusal.UNKNOWN_KEY and not is_current else found
+
+    def resolve(self, reference: str) -> Access | None:
+        """Return the present access for a reference. Anyone can make one up, so trust it only under a signature."""
+        if NAME.fullmatch(reference):
+            return None if self._file is None else self._file.current().get(reference)
+        return None if self.sign_on is None else self.sign_on.resolve(reference)
+
+    def admit(self, given: Credential, needed: Permission, named: str | None = None) -> Caller | Refusal:
+        """Return the sender of a request, or why the request is refused. A refusal is counted and logged."""
+        verdict = self.peek(given, needed, named)
+        if isinstance(verdict, Refusal):
+            self.refused[verdict] += 1
+            self._log_refusal(verdict, given)
+        return verdict
+
+    async def admit_waiting(self, given: Credential, needed: Permission, named: str | None) -> Caller | Refusal:
+        """Like `admit`, but ask the provider for a key that is not known yet."""
+        if self.sign_on is not None and self.authenticate(given) is Refusal.UNKNOWN_KEY:
+            given = await self.authenticate_waiting(given)
+        return self.admit(given, needed, named)
+
+    def peek(self, given: Credential, needed: Permission, named: str | None = None) -> Caller | Refusal:
+        """Return the same as `admit`, without counting or logging a refusal."""
+        access = self.authenticate(given)
+        if isinstance(access, Refusal):
+            return access
+        entry, caller = access.select(named)
+        if entry.has_expired:
+            return Refusal.EXPIRED
+        if named is None and len(access.rights) > 1 and len(access.namespaces or ()) > 1:
+            return Refusal.NO_NAMESPACE
+        return caller if needed in ROLES[entry.role] else Refusal.FORBIDDEN
+
+    def _log_refusal(self, refusal: Refusal, given: Credential) -> None:
+        """Log a refusal, at a limited rate. Only the token's name is logged."""
+        self._unlogged += 1
+        now = time.monotonic()
+        if now < self._next_log:
+            return
+        if isinstance(access := self.authenticate(given), Access):
+            who = f"with a token of {access.name!r}"
+        elif isinstance(given, str) and (named := TOKEN.search(given)):
+            who = f"with a token of {named[1]!r}"
+        else:
+            who = "without a token" if refusal is Refusal.UNKNOWN else "with a provider's token"
+        more = f"; {self._unlogged - 1} more were refused since the last such line" if self._unlogged > 1 else ""
+        logger.warning("a request %s was refused: %s%s", who, refusal.value[1], more)
+        self._unlogged, self._next_log = 0, now + LOG_INTERVAL_SECONDS
+
+
+class _TokenFile:
+    def __init__(self, path: str, on_changed: Callable[[], None]) -> None:
+        """Raises TokensError."""
+        self._on_changed = on_changed
+        self._path = path
+        self._stamp = file_stamp("security.tokens", path)
+        self._entries = self._read()
+        self._problem = ""
+        self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
+
+    def current(self) -> dict[str, Access]:
+        now = time.monotonic()
+        if now >= self._next_reload:
+            self._next_reload = now + RELOAD_INTERVAL_SECONDS
+            before = self._entries
+            self._refresh()
+            if self._entries != before:
+                self._on_changed()
+        return self._entries
+
+    def _refresh(self) -> None:
+        try:
+            stamp = file_stamp("security.tokens", self._path)
+            if stamp != self._stamp:
+                self._entries = self._read()
+                self._stamp = stamp
+                logger.info("%d tokens were read again from %s", len(self._entries), self._path)
+            self._problem = ""
+        except TokensError as error:
+            if self._problem != str(error):
+                self._problem = str(error)
+                logger.error("%s; the earlier tokens remain valid if the file still contains them", error)
+            self._entries = self._entries_still_in_file()
+
+    def _entries_still_in_file(self) -> dict[str, Access]:
+        """Return the earlier entries whose hashes the file still contains, so that revoking works even if it is
+        invalid.
+        """
+        try:
+            # Removing zero bytes also handles UTF-16.
+            content = Path(self._path).read_bytes().replace(b"\0", b"").lower()
+        except OSError:
+            return self._entries  # The file may be in the middle of being replaced.
+        return {name: each for name, each in self._entries.items() if each.entry.sha256.encode() in content}
+
+    def _read(self) -> dict[str, Access]:
+        return {name: Access.of(name, name, [entry]) for name, entry in read_entries(self._path).items()}
+
+
+def file_stamp(setting: str, path: str) -> tuple[int, int, int]:
+    """Return a value that changes with a file that grants access. Raises TokensError."""
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        raise TokensError(f"{setting}: {path} can't be read: {error.strerror}") from error
+    if status.st_mode & stat.S_IWOTH:
+        what = "every user of this machine may write it, and so create tokens"
+        raise TokensError(f"{setting}: {path}: {what}; chmod o-w {path}")
+    return status.st_ino, status.st_mtime_ns, status.st_size
+
+
+def read_entries(path: str) -> dict[str, Entry]:
+    """Raises TokensError."""
+    try:
+        found = parse_toml(read(path))
+        for name, table in found.items():
+            _normalize_entry(name, table)
+        entries = msgspec.convert(found, dict[str, Entry])
+        check_entries(entries)
+    except OSError as error:
+        raise TokensError(f"security.tokens: {path} can't be read: {error.strerror}") from error
+    except (Unreadable, msgspec.ValidationError, BadEntry) as error:
+        raise TokensError(f"security.tokens: {path}: {error}") from error
+    return entries
+
+
+def _normalize_entry(name: str, table: object) -> None:
+    """Validate an entry, and normalize the spelling of its values in place. Raises BadEntry."""
+    if not isinstance(table, dict):
+        raise BadEntry(f"{name} is outside of an entry, which starts with its name, as in [prometheus]")
+    for needed in ("role", "sha256"):
+        if not isinstance(table.get(needed), str):
+            raise BadEntry(f"[{name}] has no {needed}; `holdfast token` writes whole entries")
+        table[needed] = table[needed].strip().lower()
+    expires = table.get("expires")
+    if expires is None:
+        return
+    try:
+        moment = datetime.fromisoformat(str(expires))
+    except ValueError:
+        raise BadEntry(f"[{name}] expires = {str(expires)[:40]!r}: expected a date, as in 2027-01-31") from None
+    table["expires"] = moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+
+
+def make_token(name: str) -> str:
+    return f"hf_{name}_{token_urlsafe(32)}"
+
+
+def add_entry(path: str, name: str, entry: str) -> None:
+    """Append an entry atomically, creating the file if necessary. Raises TokensError."""
+    before = ""
+    if os.path.exists(path):
+        if name in read_entries(path):
+            raise TokensError(f"{path} has a token {name!r} already: remove its entry first, or choose another name")
+        before = read(path)
+    separator = "\n" if before else ""
+    new = f"{path}.new"
+    try:
+        with open(new, "x", opener=open_private) as file:
+            file.write(before.rstrip("\n") + "\n" * bool(before) + separator + entry)
+            file.flush()
+            os.fsync(file.fileno())
+        if before:
+            shutil.copymode(path, new)
+        os.replace(new, path)
+    except OSError as error:
+        raise TokensError(f"{error.filename or path} can't be written: {error.strerror}") from error

@@ -1,0 +1,1 @@
+"""Serves an app's handlers in sessions with nodes, whether the app dials them or they dial it."""

@@ -1,0 +1,334 @@
+"""The transport of a worker: it dials the cluster, and holds a session with every node, since each may lead partitions.
+
+A session's call names the node that it is for, and the routes to that node are tried in this order:
+
+1. The node's own address, briefly.
+2. The addresses that the worker was given, a few times, because a load balancer may choose the right node.
+3. Any address that works, with the request to relay the session to the node.
+4. The node's own address again, with the full timeout.
+
+A relayed session depends on two nodes, so the worker keeps trying the other routes, and drains it when one works.
+
+A starting worker sends its hellos only when it has tried to reach each node that is up. If it took work from the first
+at once, a change of leader could hand that work to a node that does not know this worker, and would start it again.
+
+*Seeds* are the addresses that the worker was given.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+from collections.abc import AsyncGenerator, Iterable, Iterator
+from itertools import cycle, islice
+from math import inf
+from typing import NamedTuple
+from urllib.parse import quote
+
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.session import Handlers, Session
+from holdfast._serving.session_host import SessionHost
+from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, BackOff, Dialer
+from holdfast._worker.membership import Membership
+from holdfast._worker.version import Release
+from holdfast.errors import WorkerRefused
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import workers
+from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
+from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.text import one_line
+
+logger = SdkLogger()
+
+FIRST_CONNECT_SECONDS_MAX = 0.3
+"""A firewall may drop packets to a node's own address silently, while that node's partitions wait for this worker."""
+BALANCER_TRIES_PER_NODE = 2
+BALANCER_TRIES_MAX = 24
+PAUSE_SECONDS_MAX = workers.RECONNECT_SECONDS_MAX / JITTER_MAX
+HURRIED_PAUSE_SECONDS_MAX = 0.4
+"""The longest pause while the worker has steps. A leader that it does not reach soon starts them in another worker."""
+START_SECONDS_MAX = 10.0
+"""How long a starting worker takes no work because it is still connecting to some of the nodes."""
+PROVEN_SECONDS = 5.0
+"""A session that lasts this long resets the back-off."""
+HELLO_TICKS = 4
+LOST_TICKS = 20
+"""How many heartbeat intervals a node may be silent before its hello, and after it. Pings can't detect that, because a
+gRPC proxy answers them itself.
+"""
+RELAY_LOST_TICKS = 2
+"""The same for a relayed session. Nobody replaces a leader whose relay has failed, so the worker must not wait long."""
+DIRECT_PAUSE_SECONDS_MAX = 20.0
+"""The longest pause between two tries to replace a relayed session with a direct one."""
+ACKNOWLEDGE_SECONDS_MAX = 2.0
+"""How long a draining worker still accepts attempts from a node that has not acknowledged the drain."""
+ACKNOWLEDGE_POLL_SECONDS = 0.005
+
+
+class _Route(NamedTuple):
+    target: str
+    may_relay: bool = False
+    connect_seconds_max: float = CONNECT_SECONDS_MAX
+
+
+class _Link(NamedTuple):
+    """A session whose node has sent its hello."""
+
+    target: str
+    session: Session
+    is_relayed: bool
+    running: asyncio.Task[CallFailed]
+    """Returns the call's status when the session has ended."""
+
+
+class Connector(SessionHost):
+    def __init__(
+        self,
+        handlers: Handlers,
+        manifest: ep.DiscoverResponse,
+        environment: AttemptEnvironment,
+        dialer: Dialer,
+        release: Release,
+    ) -> None:
+        """Start connecting, in the running event loop."""
+        super().__init__(handlers, manifest, environment)
+        self._name = f"{quote(socket.gethostname())}:{os.getpid()}:{secrets.token_hex(2)}"
+        self._dialer = dialer
+        self._membership = Membership(dialer, release, self._manifest, environment.codec, self._connect)
+        self._membership.on_nodes = self._follow_nodes
+        self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
+        self._calls: set[asyncio.Task[CallFailed]] = set()  # The task of each session, also of replaced ones.
+        self._stopping = False
+        self._untried: set[str] | None = None  # The nodes that a starting worker waits for; None until they are listed.
+        self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.following = asyncio.get_running_loop().create_task(self._follow_cluster())
+        """Returns the reason if the cluster refuses this worker permanently, and is cancelled by `drain`."""
+
+    @property
+    def is_ready(self) -> bool:
+        return self._started.done() and super().is_ready
+
+    async def drain(self, seconds: float) -> None:
+        """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused.
+
+        The worker keeps its sessions, and opens lost ones again, because any node may come to lead its attempts."""
+        if not self._stopping:
+            self._stopping = True
+            self._start()
+            self.following.cancel()
+            for session in self._sessions:
+                session.send_drain(stays=True)
+        self._withhold_steps()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + ACKNOWLEDGE_SECONDS_MAX
+        while loop.time() < deadline and not all(each.peer_is_draining for each in self._sessions):  # noqa: ASYNC110
+            await asyncio.sleep(ACKNOWLEDGE_POLL_SECONDS)
+        await super().drain(seconds)
+        tasks = [*self._holders.values(), *self._calls]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(self.following, *tasks, return_exceptions=True)
+
+    def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
+        if code is not Code.OK:  # After a drain the node ends the call, when it has received the last frames.
+            call.protocol.close(details)
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> AsyncGenerator[Http2Protocol]:
+        connection = await self._dialer.connect(target, seconds_max)
+        self._connections.add(connection)
+        try:
+            yield connection
+        finally:
+            self._connections.discard(connection)
+            connection.abort("the worker closed the connection")
+
+    async def _follow_cluster(self) -> WorkerRefused:
+        try:
+            await self._membership.run()
+        except WorkerRefused as refusal:
+            logger.error("%s", refusal)
+            self._membership.nodes = {}  # Sessions that end are not opened again.
+            return refusal
+
+    def _start(self) -> None:
+        if not self._started.done():
+            self._started.set_result(None)
+
+    def _note_try(self, node: str) -> None:
+        if self._untried is not None:
+            self._untried.discard(node)
+            if not self._untried:
+                self._start()
+
+    def _follow_nodes(self) -> None:
+        if self._untried is None:
+            self._untried = set(self._membership.reachable)
+            if len(self._untried) > 1:
+                asyncio.get_running_loop().call_later(START_SECONDS_MAX, self._start)
+            else:
+                self._start()
+        self._holders = {node: holder for node, holder in self._holders.items() if not holder.done()}
+        for node in self._membership.nodes.keys() - self._holders.keys():
+            self._holders[node] = asyncio.get_running_loop().create_task(self._hold_session(node))
+
+    async def _hold_session(self, node: str) -> None:
+        """Open a session with ``node`` whenever there is none, for as long as the node is a member."""
+        loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
+        relay = ""  # The address through which the last session was relayed.
+        while node in self._membership.nodes and not self._has_drained:
+            started_at = loop.time()
+            link = await self._open_first(node, self._routes(node, relay))
+            self._note_try(node)
+            if isinstance(link, str):
+                reason = link
+            else:
+                if link.is_relayed:
+                    relay = link.target
+                    link = await self._replace_relayed(node, link)
+                reason = (await link.running).details or "the node closed it"
+                self._membership.poll_soon()
+                if loop.time() - started_at >= PROVEN_SECONDS:
+                    back_off.reset()
+                    has_warned = False
+            if not has_warned and not self._stopping:
+                logger.warning("no session with %s: %s; reconnecting", one_line(node), one_line(reason))
+                has_warned = True
+            await back_off.pause(HURRIED_PAUSE_SECONDS_MAX if self._environment.steps.detached.invocations else inf)
+
+    async def _replace_relayed(self, node: str, relayed: _Link) -> _Link:
+        """Try the direct routes until one works, and return its session. Return ``relayed`` if that ends first."""
+
+        async def open_direct() -> _Link:
+            back_off = BackOff(DIRECT_PAUSE_SECONDS_MAX)
+            while True:
+                await back_off.pause()
+                if isinstance(link := await self._open_first(node, self._direct_routes(node)), _Link):
+                    return link
+
+        opening = asyncio.get_running_loop().create_task(open_direct())
+        try:
+            await asyncio.wait((opening, relayed.running), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            opening.cancel()
+        if not opening.done():
+            return relayed
+        relayed.session.send_drain()  # Its attempts finish where they are, and then the node ends it.
+        return opening.result()
+
+    async def _open_first(self, node: str, routes: Iterable[_Route]) -> _Link | str:
+        """Open a session on the first route that works. Return the last problem if none does."""
+        useless: set[str] = set()
+        problem = ""
+        for route in routes:
+            if route.target in useless or self._has_drained:
+                continue
+            try:
+                return await self._open(node, route)
+            except (OSError, CallFailed) as error:
+                problem = f"{route.target}: {str(error) or 'no response'}"
+                is_other_node = isinstance(error, CallFailed) and error.code is Code.ABORTED
+                was_brief = isinstance(error, TimeoutError) and route.connect_seconds_max < CONNECT_SECONDS_MAX
+                if not (is_other_node or was_brief):
+                    useless.add(route.target)
+        return problem
+
+    def _routes(self, node: str, last_relay: str) -> Iterator[_Route]:
+        """Yield all routes. The relay of the previous session comes after the others, since it may have failed."""
+        own = self._membership.nodes.get(node)
+        yield from self._quick_routes(node)
+        yield from (_Route(seed, may_relay=True) for seed in sorted(self._seeds_for(node), key=last_relay.__eq__))
+        if own:
+            yield _Route(own)
+
+    def _direct_routes(self, node: str) -> Iterator[_Route]:
+        yield from self._quick_routes(node)
+        if own := self._membership.nodes.get(node):
+            yield _Route(own)
+
+    def _quick_routes(self, node: str) -> Iterator[_Route]:
+        nodes = self._membership.nodes
+        if own := nodes.get(node):
+            yield _Route(own, connect_seconds_max=FIRST_CONNECT_SECONDS_MAX)
+        balancers = [seed for seed in self._seeds_for(node) if seed == own or seed not in nodes.values()]
+        yield from map(_Route, islice(cycle(balancers), min(BALANCER_TRIES_PER_NODE * len(nodes), BALANCER_TRIES_MAX)))
+
+    def _seeds_for(self, node: str) -> list[str]:
+        nodes, seeds = self._membership.nodes, self._dialer.seeds
+        own = nodes.get(node)
+        if own and list(nodes.values()).count(own) > 1:
+            return [own, *seeds]  # The processes of one server share a port, and the kernel balances between them.
+        return seeds
+
+    async def _open(self, node: str, route: _Route) -> _Link:
+        """Return a session once the node has sent its hello. Raises OSError or CallFailed."""
+        loop = asyncio.get_running_loop()
+        greeted: asyncio.Future[tuple[Session, GrpcCall]] = loop.create_future()
+        running = loop.create_task(self._run_call(node, route, greeted))
+        self._calls.add(running)
+        running.add_done_callback(self._calls.discard)
+        try:
+            await asyncio.wait((greeted, running), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            running.cancel()
+            raise
+        if not greeted.done():
+            raise running.result()
+        session, call = greeted.result()
+        return _Link(route.target, session, _is_relayed(call), running)
+
+    async def _run_call(
+        self, node: str, route: _Route, greeted: asyncio.Future[tuple[Session, GrpcCall]]
+    ) -> CallFailed:
+        """Run a session until it ends, and return its status. Raises OSError if no connection can be made."""
+        named = {
+            workers.DEPLOYMENT_METADATA: self._membership.deployment_id,
+            workers.WORKER_METADATA: self._name,
+            workers.NODE_METADATA: node,
+            workers.RELAY_METADATA: str(int(route.may_relay)),
+        }
+        metadata = [*self._dialer.metadata(), *((name.encode(), value.encode()) for name, value in named.items())]
+        async with self._connect(route.target, route.connect_seconds_max) as connection:
+            call = start_call(connection, self._dialer.path_of("Session"), route.target, self._dialer.has_tls, metadata)
+            ended: asyncio.Future[CallFailed] = asyncio.get_running_loop().create_future()
+            session = self._run_session(call, lambda code, details: ended.set_result(CallFailed(code, details)))
+            session.on_drain = lambda: None  # `drain` polls for the acknowledgement.
+            receive = call.on_message
+
+            def receive_hello(flush: bytes) -> None:
+                call.on_message = receive
+                receive(flush)
+                if session.ready:
+                    greeted.set_result((session, call))
+
+            call.on_message = receive_hello
+            if self._stopping:
+                session.send_drain(stays=True)
+            if not self._started.done():
+                await asyncio.wait((self._started, ended), return_when=asyncio.FIRST_COMPLETED)
+            if not ended.done():
+                attach_session(session, call)
+            await _exchange_heartbeats(session, call, ended)
+            return ended.result()
+
+
+def _is_relayed(call: GrpcCall) -> bool:
+    return workers.RELAYED_METADATA.encode() in call.metadata
+
+
+async def _exchange_heartbeats(session: Session, call: GrpcCall, ended: asyncio.Future[CallFailed]) -> None:
+    """Until the call has ended, send a message whenever the worker was silent, and abort the call if the node is."""
+    silent_ticks = 0
+    while not ended.done():
+        sent_bytes, received_bytes = call.sent_bytes, call.received_bytes
+        await asyncio.wait((ended,), timeout=workers.HEARTBEAT_SECONDS)
+        silent_ticks = silent_ticks + 1 if call.received_bytes == received_bytes else 0
+        ticks_max = RELAY_LOST_TICKS if _is_relayed(call) else LOST_TICKS
+        if silent_ticks >= (ticks_max if session.ready else HELLO_TICKS):
+            call.protocol.abort(f"the node was silent for {silent_ticks * workers.HEARTBEAT_SECONDS:g} s")
+        elif call.sent_bytes == sent_bytes and call.writable and not ended.done():
+            call.send(b"")

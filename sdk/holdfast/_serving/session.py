@@ -1,0 +1,383 @@
+"""An app's end of a session with a node. Each stream of the session carries one attempt of a handler.
+
+This module does no IO. Multiplexing and flow control are in `holdfast_proto.session`. Received frames are consumed
+immediately, except that a long journal is loaded in time slices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import lru_cache
+from time import monotonic
+from typing import cast
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast._handler.attempt import END, LOADING, SHUTTING_DOWN, Attempt
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.journal.journal import ProtocolError
+from holdfast._handler.journal_check import JournalCheck
+from holdfast._handler.steps.execution import LAG_SECONDS
+from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.pipeline import DECLINED, Link, Pipelines
+from holdfast.codec import CodecFailed
+from holdfast.handler import HandlerDefinition, HandlerType
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import session as sessions
+from holdfast_proto.framing import (
+    PROTOCOL_VERSION,
+    MalformedFrame,
+    MessageType,
+    encode_frame,
+    split_frames,
+)
+from holdfast_proto.session import MIB, Limits, SessionStream, SessionViolation
+
+logger = SdkLogger()
+
+STREAMS_MAX = 10_000
+"""Maximum number of concurrent attempts in a session. It bounds memory, and is far above what a process can run."""
+LIMITS = Limits(
+    stream_credit_bytes=8 * MIB,
+    session_credit_bytes=64 * MIB,
+    streams_max=STREAMS_MAX,
+    watches_threads=True,
+    pipelines=True,
+    finds_steps=True,
+    checks_journals=True,
+    isolates_suspects=True,
+)
+"""The limits that an app announces in its Hello. A node that sends a journal larger than the stream's credit waits for
+more credit in between.
+"""
+REPORTED_MAX = 0xFFFF_FFFF
+"""The largest number that a Capacity frame holds."""
+CONGESTED_BYTES = MIB
+"""A handler is held back while more than this many bytes of its frames wait for credit."""
+ABORTED = 499
+"""The code of a Reset when the invocation was killed."""
+STEP_FAILED, LEADER_CHANGED = 500, 503
+"""The codes of a Reset after which another attempt follows."""
+STAGED_ATTEMPTS_MAX = 32
+"""Most attempts that advance together. An early flush can give the node their frames while the next ones run."""
+SHORT_PIECE_BYTES_MAX = 16
+"""A piece of this size is nearly always the acknowledgement of a step, and all attempts receive the same few."""
+_split_short = lru_cache(maxsize=1_024)(split_frames)
+_parse_open = ep.Open.FromString
+_OPEN, _EXCLUSIVE = MessageType.OPEN, HandlerType.EXCLUSIVE
+_CREDIT, _RESET, _HALF_CLOSE = MessageType.CREDIT, MessageType.RESET, MessageType.HALF_CLOSE
+
+Handlers = Mapping[tuple[str, str], HandlerDefinition]
+
+
+class Session(sessions.Session):
+    """A session that runs an attempt for each stream that the node opens."""
+
+    def __init__(
+        self,
+        handlers: Handlers,
+        environment: AttemptEnvironment,
+        sdk: str,
+        wake: Callable[[], None] = lambda: None,
+        siblings: Collection[Session] = (),
+    ) -> None:
+        """``siblings`` is a live view of the process's sessions."""
+        capacity = environment.capacity
+        concurrency = 0 if capacity is None or capacity.slots is None else capacity.slots.size
+        super().__init__(replace(LIMITS, invitations=capacity is not None, concurrency=concurrency), sdk, wake)
+        self._reported: tuple[int, int] | None = None
+        self.handlers = handlers
+        self.environment = environment.for_node()
+        self.draining = False
+        self._siblings = siblings
+        self.terms: dict[int, int] = {}
+        """By log, the term in which this session's node leads it, unless another session has shown a higher one."""
+        self.pipelines = Pipelines(self.environment, lambda: self.wake())
+        self.received_for: list[Attempt] = []
+        """The attempts that have received frames from the current message."""
+
+    def receive(self, data: bytes) -> None:
+        """Read the whole message first, then advance the attempts that received frames."""
+        try:
+            super().receive(data)
+        finally:
+            attempts, self.received_for = self.received_for, []
+        read_at = monotonic() if len(attempts) > STAGED_ATTEMPTS_MAX else 0.0
+        while attempts:
+            Attempt.advance_all(attempts[:STAGED_ATTEMPTS_MAX], self.environment.loop)
+            del attempts[:STAGED_ATTEMPTS_MAX]
+            if attempts and self.environment.capacity is not None and monotonic() - read_at > LAG_SECONDS:
+                for attempt in attempts:
+                    if attempt.is_new:
+                        self.environment.capacity.shed(attempt)
+        if self.pipelines.ready:
+            self.pipelines.start_ready()
+
+    def observe_term(self, log: int, term: int) -> bool:
+        """Return whether this session's node may still lead ``log``. If so, end the attempts of earlier leaders.
+
+        A leader that is frozen or cut off notices late that it was replaced, and its successor runs the same steps."""
+        if any(other.terms.get(log, 0) > term for other in self._siblings):
+            return False
+        self.terms[log] = term
+        for other in [other for other in self._siblings if other.terms.get(log, term) < term]:
+            del other.terms[log]
+            for user in [cast(AttemptStream, stream.user) for stream in other.streams.values()]:
+                if user.attempt is not None and user.log == log:
+                    user.attempt.supersede(self.environment)
+        return True
+
+    def accept(self, stream: SessionStream) -> AttemptStream:
+        return AttemptStream(self, stream)
+
+    def on_unexpected_frames(self, what: str) -> None:
+        raise SessionViolation(what)
+
+    def drained(self, stream: SessionStream) -> None:
+        cast(AttemptStream, stream.user).advance()
+
+    @property
+    def _attempts(self) -> list[Attempt]:
+        users = [cast(AttemptStream, stream.user) for stream in self.streams.values()]
+        return [user.attempt for user in users if user.attempt is not None]
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether no handler is running or ready to run."""
+        return not self.pipelines.ready and all(attempt.is_blocked for attempt in self._attempts)
+
+    @property
+    def calls(self) -> int:
+        """The number of attempts in memory."""
+        return len(self.streams)
+
+    def send_heartbeat(self) -> None:
+        """Send the node a heartbeat for each attempt that has running steps."""
+        for attempt in self._attempts:
+            attempt.send_heartbeat()
+
+    def withhold_steps(self) -> None:
+        for attempt in self._attempts:
+            attempt.withhold_steps()
+
+    def report_capacity(self) -> None:
+        """Tell the node the process's capacity, if that has changed."""
+        capacity = self.environment.capacity
+        if capacity is not None and self.peer.invitations:
+            total, free = capacity.report()
+            report = (min(total, REPORTED_MAX), 0 if self.draining else min(free, REPORTED_MAX))
+            if report != self._reported:
+                self._reported, message = report, ep.Capacity(total=report[0], free=report[1])
+                self.put(0, encode_frame(MessageType.CAPACITY, message.SerializeToString()))
+
+    def drain(self) -> None:
+        """Hand back new attempts, and end the others as soon as their running steps allow."""
+        self.draining = True
+        for user in [cast(AttemptStream, stream.user) for stream in self.streams.values()]:
+            if user.attempt is not None and user.attempt.is_queued:
+                user.refuse(503, SHUTTING_DOWN)
+        for attempt in self._attempts:
+            attempt.half_close()
+            attempt.advance()
+
+    def close(self, code: int = 0, message: str = "") -> None:
+        """End all attempts, resetting their streams if there is a ``code``. The node restarts them elsewhere."""
+        if code:
+            for stream in list(self.streams.values()):
+                cast(AttemptStream, stream.user).refuse(code, message)
+        self.fail(code, message)
+
+
+class AttemptStream:
+    """Connects a session stream with its attempt: it passes received frames to the attempt, and sends the attempt's
+    frames.
+    """
+
+    __slots__ = ("_check", "_link", "_opened", "_session", "_stream", "_unread", "attempt", "log")
+
+    def __init__(self, session: Session, stream: SessionStream) -> None:
+        self._session = session
+        self._stream = stream
+        self._opened = False
+        self._link: Link | None = None
+        self._check: JournalCheck | None = None  # Set if the stream carries a check instead of an attempt.
+        self._unread: list[bytes] = []  # Pieces of a long journal that wait for a time slice.
+        self.attempt: Attempt | None = None
+        """The attempt; None before it has started and after it has ended."""
+        self.log = 0
+        """The attempt's `Open.log`."""
+
+    # ------------------------------------------------------------ StreamUser
+
+    def opened(self, stream: SessionStream) -> None:
+        raise AssertionError("only a node opens streams")
+
+    def received(self, data: bytes) -> None:
+        if self._unread or (self.attempt is not None and self.attempt.phase is LOADING):
+            self._unread.append(data)
+            self._load()
+        elif self._read(data) and self.attempt is not None:
+            self._session.received_for.append(self.attempt)
+
+    def _load(self) -> None:
+        while self._unread and not self._session.environment.slices.must_yield(self._load):
+            self._read(self._unread.pop(0))
+            self.advance()
+
+    def _read(self, data: bytes) -> bool:
+        """Process frames, and return whether any of them is a reason to advance the attempt."""
+        self._stream.consumed(len(data))
+        advances = False
+        try:
+            for code, _, body in _split_short(data) if len(data) <= SHORT_PIECE_BYTES_MAX else split_frames(data):
+                if code < _OPEN and self.attempt is not None:  # A frame of the service protocol.
+                    advances |= self.attempt.receive(code, body)
+                elif code == _OPEN:
+                    if not self._open(_parse_open(body)):
+                        break
+                elif code == _CREDIT:
+                    # Congestion may have held the handler back.
+                    advances |= self.congested or (self.attempt is not None and not self.attempt.is_passive)
+                    self._stream.granted(ep.Credit.FromString(body).bytes)
+                elif code == _RESET:
+                    self._reset(ep.Reset.FromString(body).code)
+                    self._stream.close()
+                    break
+                elif not self._opened and code == MessageType.WATCH_THREADS:
+                    self._watch_threads(ep.WatchThreads.FromString(body))
+                elif not self._opened and code == MessageType.FIND_STEPS:
+                    self._find_steps(ep.FindSteps.FromString(body))
+                elif not self._opened and code == MessageType.CHECK_JOURNAL:
+                    self._check_journal(ep.CheckJournal.FromString(body))
+                elif self._check is not None:
+                    self._check.receive(code, body)
+                elif self.attempt is None:
+                    if not self._opened:
+                        raise ProtocolError(f"message type 0x{code:04x} before the stream is opened")
+                    break  # The attempt ended while this frame was in flight.
+                elif code == _HALF_CLOSE:
+                    self.attempt.half_close()
+                    advances = True
+                else:
+                    advances |= self.attempt.receive(code, body)
+        except (MalformedFrame, DecodeError, ProtocolError, CodecFailed) as error:
+            logger.warning("stream %d of %s: %s", self._stream.id, self._session.peer_name, error)
+            self.refuse(400, f"{type(error).__name__}: {error}")
+        return advances
+
+    def lost(self, code: int, message: str) -> None:
+        self._abort(detach=True)
+
+    def _reset(self, code: int) -> None:
+        if code == ABORTED and self.attempt is not None:
+            self.attempt.stop_detached_steps()  # It may have been killed before its replay got to them.
+        if code == STEP_FAILED and self.attempt is not None:
+            self.attempt.forget_step_failures()  # The node records them.
+        self._abort(detach=code in (STEP_FAILED, LEADER_CHANGED))
+
+    def _abort(self, detach: bool) -> None:
+        attempt, self.attempt = self.attempt, None
+        self._unread.clear()
+        if attempt is not None:
+            attempt.abort(detach)
+        elif self._check is not None:
+            check, self._check = self._check, None
+            check.abort()
+
+    def advance(self) -> None:
+        if self.attempt is not None:
+            self.attempt.advance()
+
+    def _watch_threads(self, request: ep.WatchThreads) -> None:
+        def ended() -> None:
+            if self._stream.id in self._session.streams:  # The node may have reset the stream meanwhile.
+                self._stream.finish(b"", encode_frame(MessageType.END, b""))
+
+        self._opened = True
+        if request.HasField("stop_created_at_ms"):
+            environment = self._session.environment
+            environment.steps.detached.give_up(request.invocation_id, request.stop_created_at_ms, environment)
+        self._session.environment.steps.abandoned.when_ended(request.invocation_id, request.step, ended)
+
+    def _find_steps(self, request: ep.FindSteps) -> None:
+        self._opened = True
+        if self._session.terms.get(request.log, 0) != request.term:
+            self._session.observe_term(request.log, request.term)
+        if self._session.environment.steps.detached.has_steps(request.invocation_id, request.created_at_ms):
+            self._stream.finish(b"", encode_frame(MessageType.END, b""))
+        else:
+            self._stream.reset(404, "this process has no steps of the invocation")
+
+    def _check_journal(self, request: ep.CheckJournal) -> None:
+        def answer(checked: ep.JournalChecked) -> None:
+            self._check = None
+            self._stream.finish(b"", encode_frame(MessageType.JOURNAL_CHECKED, checked.SerializeToString()))
+
+        self._opened = True
+        service, handler = request.open.service, request.open.handler
+        if (definition := self._session.handlers.get((service, handler))) is None:
+            answer(ep.JournalChecked(difference=f"this worker does not serve {service}/{handler}"))
+        else:
+            self._check = JournalCheck(definition, request, self._session.environment, answer)
+
+    def _open(self, opening: ep.Open) -> bool:
+        session, stream = self._session, self._stream
+        if self._opened:
+            raise ProtocolError(f"stream {stream.id} opened after stream {stream.id}")
+        self._opened = True
+        definition = session.handlers.get((opening.service, opening.handler))
+        self.log = log = opening.log
+        if session.terms.get(log, 0) != opening.term and not session.observe_term(log, opening.term):
+            self.refuse(LEADER_CHANGED, "another node leads the partition now")
+        elif session.draining and (definition is None or opening.predecessor):
+            self.refuse(503, SHUTTING_DOWN)
+        elif opening.protocol_version != PROTOCOL_VERSION:
+            self.refuse(415, f"protocol version {opening.protocol_version}, this SDK supports {PROTOCOL_VERSION}")
+        elif definition is None:
+            self.refuse(
+                404,
+                f"this endpoint does not serve {opening.service}/{opening.handler}: if the handler was renamed, "
+                "register the app again (`holdfast deployments register`)",
+            )
+        elif len(session.streams) > STREAMS_MAX:
+            self.refuse(429, f"this endpoint runs {STREAMS_MAX} attempts already")
+        else:
+            around, peer = session.environment, session.peer
+            self.attempt = Attempt(definition, opening, self, around, peer.frame_bytes_max, peer.log_level)
+            if session.draining:
+                self._drain(self.attempt, opening)
+            elif definition.type is _EXCLUSIVE:
+                self._link = session.pipelines.add(self, stream.id, opening.predecessor)
+            elif opening.predecessor:
+                self.refuse(DECLINED, f"{definition.path} is not an exclusive handler here")
+        return self.attempt is not None
+
+    def _drain(self, attempt: Attempt, opening: ep.Open) -> None:
+        """Let a new attempt run only if it can adopt steps of this process."""
+        if self._session.environment.steps.detached.has_steps(opening.invocation_id, opening.created_at_ms):
+            attempt.half_close()
+        elif not attempt.hand_back(SHUTTING_DOWN):
+            self.refuse(503, SHUTTING_DOWN)
+
+    def refuse(self, code: int, message: str) -> None:
+        self._abort(detach=False)
+        self._stream.reset(code, message)
+
+    # ------------------------------------------------------------ the attempt's output
+
+    @property
+    def congested(self) -> bool:
+        return self._stream.backlog_bytes > CONGESTED_BYTES
+
+    def send(self, frames: list[bytes]) -> None:
+        self._stream.send(b"".join(frames))
+
+    def end(self, frames: list[bytes], last: bytes) -> None:
+        attempt, self.attempt = self.attempt, None
+        self._unread.clear()
+        self._stream.finish(b"".join(frames), last)
+        if last is END and (on_completed := self._session.environment.on_completed) is not None:
+            on_completed()
+        if self._link is not None and attempt is not None and attempt.final_state is not None:
+            self._session.pipelines.ended(self._link, attempt.final_state, is_sent=not self._stream.backlog_bytes)

@@ -1,0 +1,198 @@
+"""Runs an app's sessions on gRPC calls, and drains them. Either side may have started a call: see the two subclasses,
+`Servicer` for an endpoint that nodes dial, and `Connector` for a worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from weakref import WeakSet
+
+from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.steps.step import RUNNING, Step
+from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.invitations import Invitations
+from holdfast._serving.schedule_inputs import with_encoded_inputs
+from holdfast._serving.session import Handlers, Session
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.grpc_wire import Code, GrpcCall
+from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.session import SessionViolation
+
+logger = SdkLogger()
+
+IDLE_POLL_SECONDS = 0.02
+CLOSE_SECONDS_MAX = 1.0
+"""How long nodes get to receive the last frames at shutdown before their connections are aborted."""
+STEP_HEARTBEAT_SECONDS = 1.0
+"""The interval between the heartbeats of running steps. The node checks once a second, so it may miss them with an
+abort_timeout of less than three seconds.
+"""
+
+
+class SessionHost(ABC):
+    def __init__(self, handlers: Handlers, manifest: ep.DiscoverResponse, environment: AttemptEnvironment) -> None:
+        self._handlers = handlers
+        self._manifest = with_encoded_inputs(manifest, environment.codec)
+        self._environment = environment
+        self._sessions: dict[Session, GrpcCall] = {}
+        self._connections: set[Http2Protocol] = set()
+        self._servers: list[asyncio.AbstractServer] = []
+        self._draining = False
+        self._has_drained = False
+        assert environment.capacity is not None
+        self._invitations = Invitations(environment.capacity)
+        _HOSTS.add(self)
+        environment.steps.stalls.watch(self._announce_silence)
+        environment.steps.isolation.flush = self._flush
+
+    @property
+    def attempts(self) -> int:
+        """The number of attempts in all sessions."""
+        return sum(session.calls for session in self._sessions)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a node can send it attempts."""
+        return not self._draining and (bool(self._servers) or any(session.ready for session in self._sessions))
+
+    async def drain(self, seconds: float) -> None:
+        """Begin no more steps, give the running ones ``seconds`` to finish and be recorded, then end all sessions."""
+        self._draining = True
+        steps = self._environment.steps
+        self._withhold_steps()
+        self._invitations.close()
+        for session in list(self._sessions):
+            session.drain()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        # Polling is simpler than an event per session, because sessions come and go.
+        while (self.attempts or steps.detached.awaits_adoption) and loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(IDLE_POLL_SECONDS)
+        self._has_drained = True
+        for step in steps.detached.running_steps():
+            _cut_off(step, seconds)
+        steps.detached.close()
+        steps.stalls.close()
+        for server in self._servers:
+            server.close()
+        for session, call in list(self._sessions.items()):
+            session.close(503, "this endpoint was shut down")
+            if session.drain_stays:
+                session.send_drain()
+            call.protocol.flush()
+            self._end_call(call, Code.OK, "")
+        for connection in list(self._connections):
+            connection.connection.leave()
+        deadline = loop.time() + CLOSE_SECONDS_MAX
+        while self._connections and loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(IDLE_POLL_SECONDS)
+        for connection in list(self._connections):
+            connection.abort("this endpoint was shut down")
+
+    def _withhold_steps(self) -> None:
+        self._environment.steps.drain()
+        for session in list(self._sessions):
+            session.withhold_steps()
+
+    def _flush(self) -> None:
+        for session in list(self._sessions):
+            session.flush_now()
+
+    def _announce_silence(self, milliseconds: int) -> None:
+        for session in list(self._sessions):
+            session.announce_silence(milliseconds)
+
+    @abstractmethod
+    def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
+        """End a session's call from this side."""
+
+    def _run_session(self, call: GrpcCall, on_end: Callable[[Code, str], None] | None = None) -> Session:
+        """Run a session for as long as the gRPC call is open. ``on_end`` is called once, with the call's status.
+
+        The session sends nothing until the caller has passed it to `attach_session`."""
+        loop = asyncio.get_running_loop()
+        session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
+        session.draining = self._draining
+        self._sessions[session] = call
+        session.on_invite = partial(self._invitations.answered, session)
+        session.on_waiting = lambda waiting: self._invitations.announced(
+            session, waiting, self._handlers.get((waiting.service, waiting.handler))
+        )
+        heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, lambda: send_heartbeat())
+
+        def receive(flush: bytes) -> None:
+            # Handlers run inside this function. It is a loop callback, because they must not run inside a task.
+            try:
+                was_ready = session.ready
+                session.receive(flush)
+                if not was_ready and session.ready:
+                    session.report_capacity()
+            except SessionViolation as error:
+                logger.warning("session with %s ended: %s", session.peer_name, error)
+                call.protocol.flush()  # Send the hello, if it is still pending.
+                self._end_call(call, Code.INVALID_ARGUMENT, str(error))
+                end(Code.INVALID_ARGUMENT, str(error))
+
+        def end(code: Code, details: str) -> None:
+            if self._sessions.pop(session, None) is None:
+                return
+            logger.debug("session with %s ended: %s %s", session.peer_name, code.name, details)
+            heartbeat.cancel()
+            self._invitations.forget(session)
+            session.close()
+            if on_end is not None:
+                on_end(code, details)
+
+        def send_heartbeat() -> None:
+            nonlocal heartbeat
+            session.send_heartbeat()
+            session.report_capacity()
+            heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, send_heartbeat)
+
+        call.on_message, call.on_end = receive, end
+        return session
+
+    def release_sockets(self) -> None:
+        """In a forked child, release the parent's sockets so that they close when the parent exits.
+
+        The descriptors are redirected to /dev/null instead of closed, because the inherited objects still refer to
+        them.
+        """
+        devnull = os.open(os.devnull, os.O_RDWR)
+        sockets = [each for server in self._servers for each in getattr(server, "sockets", ())]
+        for each in (*sockets, *(connection.socket for connection in self._connections)):
+            if each is not None and each.fileno() >= 0:
+                os.dup2(devnull, each.fileno(), inheritable=False)
+        os.close(devnull)
+
+
+def _cut_off(step: Step, deadline_seconds: float) -> None:
+    """Report a step that outlasts the drain. If its policy limits its executions, this one must count."""
+    counts = step.holder is not None and step.retry is not None and step.retry.max_attempts is not None
+    consequence = "its outcome is unknown" if step.policy.at_most_once else "it runs again"
+    logger.warning(
+        "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
+        step.name,
+        step.invocation.path,
+        step.invocation.id,
+        deadline_seconds,
+        "that uses up one of its attempts" if counts else consequence,
+    )
+    if counts and step.phase is RUNNING:
+        step.cut_off(TimeoutError(f"step {step.name!r} was cut off by shutdown_deadline ({deadline_seconds:g} s)"))
+
+
+_HOSTS: WeakSet[SessionHost] = WeakSet()
+
+
+def _after_fork() -> None:
+    for host in _HOSTS:
+        host.release_sockets()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -10,6 +10,7 @@ import pytest
 
 from holdfast import Context, Endpoint, RetryableError, RetryPolicy, Service
 from holdfast_cluster.core.metrics.problem_messages import remedy
+from holdfast_cluster.core.routing.ingress_error import AT_QUOTA
 from holdfast_proto import admin_pb2 as pb
 from tests.waiting import eventually
 
@@ -102,3 +103,9 @@ def remove_deployments_of(real, name):
     for deployment in real.json("deployments", "list")["deployments"]:
         if [service["name"] for service in deployment["services"]] == [name]:
             real.done("deployments", "remove", deployment["id"], "--force", "--yes")
+
+
+def test_the_advice_at_a_quota_names_the_quota_instead_of_the_nodes_setting():
+    advice = remedy(pb.Trouble(kind=pb.Trouble.OVERLOADED, service="shop", reason=AT_QUOTA))
+    assert "holdfast namespaces quota" in advice
+    assert "ingress.backlog_max" not in advice

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import time
 
+from holdfast_cluster.core.routing.ingress_error import AT_QUOTA
 from holdfast_partition_processor.endpoints.grpc.workers import DRAINING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
@@ -113,6 +114,8 @@ def remedy(trouble: pb.Trouble) -> str:
             return f"fix the cause, then `{resume}`; leave out --on latest to stay on the present deployment"
         case pb.Trouble.CLUSTER_PAUSED:
             return "`holdfast cluster resume` starts invocations, timers and schedules"
+        case pb.Trouble.OVERLOADED if AT_QUOTA in trouble.reason:
+            return "clients get 429 and retry; resume paused services, add workers, or use `holdfast namespaces quota`"
         case pb.Trouble.OVERLOADED:
             return "clients get 429 and retry; send less, add app processes or nodes, or raise ingress.backlog_max"
         case pb.Trouble.SOURCE_BLOCKED:

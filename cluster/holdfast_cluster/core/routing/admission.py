@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from holdfast_cluster.core.routing.ingress_error import AT_QUOTA
 from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
@@ -151,7 +152,7 @@ class Admission:
             reason = f"{limit} of its invocations wait to start in a partition (ingress.backlog_max)"
             self._refuse_if_new(processor, command, reason)
         if self._is_at_quota(processor.partition, command):
-            self._refuse_if_new(processor, command, "its namespace has reached its backlog quota in a partition")
+            self._refuse_if_new(processor, command, AT_QUOTA)
 
     def try_admit(self, processor: PartitionProcessor, command: Invoke) -> bool:
         """Return whether the command may be submitted now; if not, the caller must `hold` it. Raises Overloaded."""

@@ -27,6 +27,7 @@ from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import without_prefixes
 
 RETRY_SECONDS = 1
+AT_QUOTA = "its namespace has reached its backlog quota in a partition"
 IS_PRIVATE = "is private: only other handlers may"
 """Part of each refusal of a private handler; the command line recognises the refusal by it."""
 

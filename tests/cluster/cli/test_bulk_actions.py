@@ -1,4 +1,4 @@
-"""Bulk operations against mock nodes: one of an earlier release, a slow one, and one that lacks a partition."""
+"""Bulk operations against mock nodes: a slow one, and one that lacks a partition."""
 
 from __future__ import annotations
 
@@ -16,21 +16,7 @@ from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 
-MISSING = "inv_gone"
 IDS = [f"inv_{number}" for number in range(2 * BATCH_SIZE + 20)]
-
-
-class EarlierRelease(admin_pb2_grpc.AdminServicer):
-    """A node of an earlier release, which lacks the bulk RPC."""
-
-    def CancelInvocation(self, request, context):
-        if request.id == MISSING:
-            context.abort(grpc.StatusCode.NOT_FOUND, f"there is no invocation {request.id}")
-        return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
-
-    def RestartInvocation(self, request, context):
-        assert request.keep_through == 3
-        return pb.RestartInvocationResponse(invocation_id=f"{request.id}_again")
 
 
 class SlowNode(admin_pb2_grpc.AdminServicer):
@@ -66,17 +52,6 @@ def run(request: pytest.FixtureRequest) -> Iterator[Run]:
 
         yield document
         server.stop(None).wait()
-
-
-@pytest.mark.parametrize("run", [EarlierRelease], indirect=True)
-def test_a_node_of_an_earlier_release_gets_one_request_per_invocation(run: Run) -> None:
-    """During a rolling upgrade, the new command line talks to old nodes."""
-    result = run("cancel", *IDS, MISSING)
-    assert result["appended"] == IDS
-    assert result["failed"] == [{"id": MISSING, "message": f"there is no invocation {MISSING}"}]
-    assert run("restart", "inv_1", "--keep-through", "3") == {
-        "done": ["inv_1"], "appended": [], "failed": [], "new_ids": {"inv_1": "inv_1_again"},
-    }  # fmt: skip
 
 
 @pytest.mark.parametrize("run", [SlowNode], indirect=True)

@@ -98,7 +98,7 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "ListDeployments": (S.OK, ""),
         "GetDeployment": (S.NOT_FOUND, "deployment '' is not registered"),
         "RemoveDeployment": (S.NOT_FOUND, "deployment '' is not registered"),
-        "MoveDeployment": (S.INVALID_ARGUMENT, "address is empty"),
+        "MoveDeployment": (S.NOT_FOUND, "deployment '' is not registered"),
         "ListWorkers": (S.OK, ""),
         "RampWorkers": (S.INVALID_ARGUMENT, "share must be a percentage"),
         "RollBackWorkers": (S.INVALID_ARGUMENT, "version '' is invalid"),

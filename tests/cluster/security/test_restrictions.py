@@ -82,7 +82,7 @@ def test_an_earlier_release_refuses_a_file_with_a_restriction_that_it_does_not_k
         (tmp_path / name).write_text(entry(TOKEN, *rights))
     program = """if True:
         import sys
-        from holdfast_cluster.core.security.tokens import Tokens, TokensError
+        from holdfast_cluster.security.tokens import Tokens, TokensError
         for name in sys.argv[1:]:
             try:
                 Tokens(name)

@@ -157,6 +157,22 @@ async def test_the_number_of_concurrently_handled_pipelined_requests_is_limited(
         assert [(await client.answer()).body for _ in range(10)] == [b"%d" % number for number in range(10)]
 
 
+async def test_the_event_loop_runs_between_shares_of_pipelined_requests(server, handler, monkeypatch) -> None:
+    monkeypatch.setattr(server_state, "PIPELINED_PER_TURN", 1)
+    async with connect(server.port) as first, connect(server.port) as second:
+        for client in (first, second):
+            client.send(b"GET /hold HTTP/1.1\r\nhost: x\r\n\r\n" * 3)
+        counts = set()
+        async with asyncio.timeout(60):
+            while len(handler.held) < 6:
+                counts.add(len(handler.held))
+                await asyncio.sleep(0)
+        assert 5 in counts
+        for _, responder in handler.held:
+            responder.respond(200, b"")
+        assert [(await client.answer()).status for client in (first, second) * 3] == [200] * 6
+
+
 async def test_a_body_may_come_in_chunks_and_in_pieces(server: HttpServer) -> None:
     async with connect(server.port) as client:
         message = (

@@ -438,6 +438,8 @@ class Http1Connection(asyncio.Protocol):
         """Pass parsed requests to the handler, up to the pipelining limit, and then send a pending refusal."""
         limit = self.server.limits.pipelined_requests_max
         while self._parsed and len(self._outstanding) < limit and not self._blocked_since:
+            if self._outstanding and not self.server.pipelining.take(self._advance):
+                break
             request, responder = self._parsed.popleft()
             self._handle(request, responder)
         if self._parsed:
@@ -521,7 +523,7 @@ class Http1Connection(asyncio.Protocol):
             self._advance()
 
     def _advance(self) -> None:
-        """After a write, dispatch waiting requests, resume reading or close."""
+        """After a write or a wait for the `PipelineBudget`, dispatch waiting requests, resume reading or close."""
         if self._continue_due:
             self._send_continue()
         if self._parsed or self._refusal is not None:

@@ -1,4 +1,4 @@
-"""The state that all connections of one listener share: limits, counters, caches and the budget for bodies."""
+"""The state that all connections of one listener share: limits, counters, caches and budgets."""
 
 from __future__ import annotations
 
@@ -17,6 +17,9 @@ LINGERING_MAX = 256
 
 BODY_FREE_BYTES = 64 * 1024
 """A body up to this size never waits for the `BodyBudget`."""
+
+PIPELINED_PER_TURN = 64
+"""About 4 ms of work. Another client's call takes a dozen iterations of the event loop, and waits in each."""
 
 
 class BodyOwner(Protocol):
@@ -73,6 +76,35 @@ class BodyBudget:
             following.resume_body()
 
 
+class PipelineBudget:
+    """Bounds the pipelined HTTP/1.1 requests that are handled in one iteration of the event loop.
+
+    Admission can share a node fairly only among requests that have been handled, and a few hundred connections can
+    deliver thousands at once. A request on an otherwise idle connection is exempt.
+    """
+
+    def __init__(self) -> None:
+        self._taken = 0
+        self._waiting: dict[Callable[[], None], None] = {}
+
+    def take(self, resume: Callable[[], None]) -> bool:
+        """Return whether a request may be handled now. If not, ``resume`` is called in a later iteration."""
+        if self._taken == PIPELINED_PER_TURN:
+            self._waiting[resume] = None
+            return False
+        if not self._taken:
+            asyncio.get_running_loop().call_soon(self._renew)
+        self._taken += 1
+        return True
+
+    def _renew(self) -> None:
+        self._taken = 0
+        while self._waiting and self._taken < PIPELINED_PER_TURN:
+            resume = next(iter(self._waiting))
+            del self._waiting[resume]
+            resume()
+
+
 class ResponsePrefixes(dict[int, bytes]):
     """Caches the status line and Date header for each status. The server clears it every second."""
 
@@ -111,6 +143,7 @@ class ServerState:
         self.connections: set[Connection] = set()
         self._lingering: set[Connection] = set()
         self.bodies = BodyBudget(self.limits.bodies_bytes_max)
+        self.pipelining = PipelineBudget()
         self.requests = 0
         self.answers: Counter[int] = Counter()
         """Number of responses sent, by status."""

@@ -153,6 +153,14 @@ async def test_an_attempt_that_is_handed_back_during_a_pause_does_not_start_agai
     assert ([type(each) for each in site.host.submitted], app.invite(1)) == ([WithdrawAttempt], [])
 
 
+async def test_a_queued_attempt_that_is_paused_does_not_start(site):
+    (app,), (paused, other) = site.processes, site.start_many(2)
+    await app.hand_back()
+    site.invoker.suspend(SuspendAttempt(paused, 1))
+    site.invoker.suspend(SuspendAttempt(other, 1, wanted=False))
+    assert ([type(each) for each in site.host.submitted], app.invite(2)) == ([WithdrawAttempt], [other])
+
+
 async def test_a_node_sends_no_more_than_the_concurrency_without_an_invitation(site):
     app = site.processes[0] = Process(concurrency=2)
     ids = site.start_many(5)

@@ -83,7 +83,10 @@ def test_a_stuck_limit(node: RealNode, page: Any) -> None:
     for holder in holders:
         problem.locator(f"a[href$='{holder}']").wait_for()
     assert_fits_a_phone(page)
-    problem.get_by_role("link", name="Show the cause").click()
+    problem.get_by_role("link", name="Show a holder").click()
+    wait_for_text(page, "Its step 'deliver' has no outcome yet")
+    assert page.url.endswith(tuple(holders)), "the page's own actions must not hit an innocent waiter"
+    open_page(page, node, f"invocations/{waiter}")
     holder = page.locator(f".waiting .branch[data-key='{holders[0]}']")
     wait_for_text(holder, "Its step 'deliver' has no outcome yet")
     assert_fits_a_phone(page)

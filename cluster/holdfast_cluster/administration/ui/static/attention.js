@@ -116,13 +116,14 @@ function deadlock({ service, handler, invocation_id, involved }, lasts) {
 }
 
 function stuckLimit(one, lasts) {
+	const [holder] = one.involved;
 	const detail = h("span.whole", link(toQueue(one.limit), {}, count(one.invocations, "call waits", "calls wait")), ". ", holdersOf(one));
 	return item(
 		`stuck ${one.limit}`,
 		["limits", "paused"],
 		["The limit ", h("b", one.limit), " has granted no permit", lasts],
 		detail,
-		button(`invocations/${one.invocation_id}`, "Show the cause")
+		holder ? button(`invocations/${holder.id}`, "Show a holder") : button(`invocations/${one.invocation_id}`, "Show a waiting call")
 	);
 }
 

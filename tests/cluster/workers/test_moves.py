@@ -20,8 +20,8 @@ from holdfast import (
     VirtualObject,
     Workflow,
     WorkflowContext,
-    _session,
 )
+from holdfast._serving import session
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
 from tests.cluster.workers.test_versions import Salted, finish, start_waiting
@@ -332,7 +332,7 @@ async def test_workers_of_an_sdk_without_the_check_take_nothing(node, monkeypatc
     async with worker(node, "sdk-1", labelled("sdk", "old")):
         waiting = await start_waiting(node, "sdk")
     with monkeypatch.context() as patch:
-        patch.setattr(_session, "LIMITS", replace(_session.LIMITS, checks_journals=False))
+        patch.setattr(session, "LIMITS", replace(session.LIMITS, checks_journals=False))
         async with worker(node, "sdk-2", labelled("sdk", "released")):
             assert "SDK is too old" in (await soon(lambda: stranded(node, "sdk"), "it is reported"))["wait"]
     async with worker(node, "sdk-3", labelled("sdk", "new")), asyncio.timeout(60):

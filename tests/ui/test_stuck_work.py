@@ -81,7 +81,7 @@ def test_a_stuck_limit(node: RealNode, page: Any) -> None:
     page.locator(f"td a[href$='{holders[0]}']").wait_for()
     problem = on_home(page, node, "The limit smtp")
     for holder in holders:
-        problem.locator(f"a[href$='{holder}']").wait_for()
+        problem.locator(f".whole a[href$='{holder}']").wait_for()
     assert_fits_a_phone(page)
     problem.get_by_role("link", name="Show a holder").click()
     wait_for_text(page, "Its step 'deliver' has no outcome yet")

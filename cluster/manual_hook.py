@@ -12,4 +12,4 @@ class ManualHook(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version != "editable":  # An editable installation reads docs/ itself.
             for page in sorted(Path(self.root, "docs").glob("*.md")):
-                build_data["force_include"][str(page)] = f"holdfast_cluster/administration/ui/manual_pages/{page.name}"
+                build_data["force_include"][str(page)] = f"holdfast_cluster/admin/ui/manual_pages/{page.name}"

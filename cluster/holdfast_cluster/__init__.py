@@ -2,5 +2,5 @@
 
 Read `node.node` first: it lists the parts of a node. In `core`, a request is parsed by `ingress.http_api` or
 `ingress.grpc_api`, becomes a command in `ingress.ingress`, and goes to the partition leader that `routing.router`
-finds. `administration` serves operators, `programs` run beside the nodes, and `cli` is the `holdfast` command.
+finds. `admin` serves operators, `programs` run beside the nodes, and `cli` is the `holdfast` command.
 """

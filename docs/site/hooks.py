@@ -17,7 +17,7 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-LOGO = ROOT / "cluster/holdfast_cluster/administration/ui/static/logo.svg"
+LOGO = ROOT / "cluster/holdfast_cluster/admin/ui/static/logo.svg"
 
 # Matches code as well, so that text in code that looks like a link is skipped.
 _CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<path>[^):#\s]+)(?=[#)])", re.MULTILINE | re.DOTALL)

@@ -4,7 +4,7 @@ isort:skip_file
 Administration of a node or cluster. Errors: INVALID_ARGUMENT and FAILED_PRECONDITION name the field, the value and
 the limit; NOT_FOUND names what is missing; UNAVAILABLE may be retried.
 
-Each rpc is implemented, and declares its permission, in cluster/holdfast_cluster/administration/admin/servicer.py.
+Each rpc is implemented, and declares its permission, in cluster/holdfast_cluster/admin/servicer.py.
 """
 
 from collections import abc as _abc

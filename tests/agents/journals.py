@@ -2,15 +2,11 @@
 
 import secrets
 
+from holdfast_cluster.admin.invocations import journal_view
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RestartInvocation
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-
-try:
-    from holdfast_cluster.administration.admin.invocations import journal_view
-except ModuleNotFoundError:  # One test records journals with the previous release.
-    from holdfast_cluster.admin.invocations import journal_view
 
 
 def journal(engine, invocation_id):

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from holdfast_cluster.administration.admin.waits.explanation import explain
-from holdfast_cluster.administration.admin.waits.graph import WaitGraph
-from holdfast_cluster.administration.admin.waits.inquiry import Inquiry
-from holdfast_cluster.administration.admin.waits.questions import Replicas
+from holdfast_cluster.admin.waits.explanation import explain
+from holdfast_cluster.admin.waits.graph import WaitGraph
+from holdfast_cluster.admin.waits.inquiry import Inquiry
+from holdfast_cluster.admin.waits.questions import Replicas
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 

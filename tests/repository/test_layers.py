@@ -20,12 +20,11 @@ MAY_IMPORT = {
 FOLDERS = {
     "holdfast_log": "runtime raft network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
-    "holdfast_cluster": "core administration node programs cli",
+    "holdfast_cluster": "core admin node programs cli",
     "holdfast_cluster.core": (
         "http routing coordination config security metrics public_log placement backup recovery tracing ingress"
     ),
-    "holdfast_cluster.administration": ("ui admin sql rest workers"),
-    "holdfast_cluster.programs": ("sources mcp"),
+    "holdfast_cluster.programs": "sources mcp",
     "holdfast": "_values _handler _client _process _worker _serving _http _log agents django testing",
 }
 
@@ -99,6 +98,20 @@ def test_a_folder_imports_only_those_below_it(package):
         for module in mine
         for name in imports(module.path) & set(folders)
         if order.index(folders[name]) > order.index(folders[module.title])
+    ]
+    assert not upward
+
+
+def test_the_admin_operations_do_not_import_their_front_ends():
+    operations = 1
+    others = {"ui": 0, "sql": 2, "rest": 3, "workers": 4}
+    mine = [module for module in modules() if module.title.startswith("holdfast_cluster.admin.")]
+    levels = {module.title: others.get(module.title.split(".")[2], operations) for module in mine}
+    upward = [
+        f"{module.title} imports {name}"
+        for module in mine
+        for name in imports(module.path) & set(levels)
+        if levels[name] > levels[module.title]
     ]
     assert not upward
 

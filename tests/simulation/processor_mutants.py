@@ -30,7 +30,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "hidden-filters-reach-partitions",
         "partitions evaluate a restricted token's filters on hidden columns",
-        "holdfast_cluster.administration.sql.visibility",
+        "holdfast_cluster.admin.sql.visibility",
         "        kept = tuple(item for item in filters if item.column not in masks)\n",
         "        kept = filters\n",
         Tests("tests/cluster/sql/test_visibility.py"),

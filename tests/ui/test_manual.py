@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 
-from holdfast_cluster.administration.ui import manual
+from holdfast_cluster.admin.ui import manual
 from tests.ui.conftest import open_page, wait_for_text
 
 HARMLESS_TAGS = {
@@ -26,7 +26,7 @@ def test_every_page_starts_with_its_title_and_has_only_harmless_elements():
 
 
 def test_the_navigation_links_to_pages_that_exist():
-    script = (manual.DIRECTORY.parent / "cluster/holdfast_cluster/administration/ui/static/app.js").read_text()
+    script = (manual.DIRECTORY.parent / "cluster/holdfast_cluster/admin/ui/static/app.js").read_text()
     topics = re.findall(r'"([\w-]+)"', script.partition("const TOPICS = {")[2].partition("}")[0])
     assert topics
     assert [topic for topic in topics if not (manual.DIRECTORY / f"{topic}.md").exists()] == []

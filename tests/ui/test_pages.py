@@ -18,7 +18,7 @@ from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
-STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "administration" / "ui" / "static"
+STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "admin" / "ui" / "static"
 
 
 @pytest.mark.parametrize(

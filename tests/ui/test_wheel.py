@@ -16,16 +16,13 @@ def test_the_wheel_contains_the_static_files(tmp_path: Path) -> None:
     (wheel,) = tmp_path.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     program = (
-        "from holdfast_cluster.administration.ui.pages import DIRECTORY as d; "
-        "print(d, *(file.name for file in d.iterdir()))"
+        "from holdfast_cluster.admin.ui.pages import DIRECTORY as d; print(d, *(file.name for file in d.iterdir()))"
     )
     outside = {"cwd": tmp_path, "env": {"PYTHONPATH": str(tmp_path / "installed")}}
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split()
-    assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "administration" / "ui" / "static")
+    assert output[0] == str(tmp_path / "installed" / "holdfast_cluster" / "admin" / "ui" / "static")
     assert {"index.html", "app.js", "style.css"} <= set(output)
-    program = (
-        "from holdfast_cluster.administration.ui import manual; print(manual.DIRECTORY, manual.encoded_page('web-ui'))"
-    )
+    program = "from holdfast_cluster.admin.ui import manual; print(manual.DIRECTORY, manual.encoded_page('web-ui'))"
     directory, page = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60, **outside).split(
         " ", 1
     )

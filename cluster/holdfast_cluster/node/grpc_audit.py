@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast_cluster.administration.admin.audit import AuditLog
+from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.core.security.caller import ANONYMOUS, CLI_AGENT
 from holdfast_cluster.core.security.guards import grpc_caller
 

@@ -6,8 +6,8 @@ import asyncio
 import logging
 from pathlib import Path
 
-from holdfast_cluster.administration.admin.listener import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.administration.admin.listener import NO_LEADER, PROBES, AdminHttp, role
+from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.admin.listener import NO_LEADER, PROBES, AdminHttp, role
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.metrics.catalog import Reading

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast_cluster.administration.admin.deployments.queues import local_queues, version_of
-from holdfast_cluster.administration.admin.listener import NodeStatus
+from holdfast_cluster.admin.deployments.queues import local_queues, version_of
+from holdfast_cluster.admin.listener import NodeStatus
 from holdfast_cluster.core.backup.archiver import Archiver
 from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.backup.recorder import Recorder

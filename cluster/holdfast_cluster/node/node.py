@@ -27,26 +27,26 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast_cluster.administration.admin.access.session_sharing import SHARE_SESSIONS, SessionSharing
-from holdfast_cluster.administration.admin.access.signing_key import SIGNING_KEY, SigningKey
-from holdfast_cluster.administration.admin.audit_tokens import TokenAudit
-from holdfast_cluster.administration.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
-from holdfast_cluster.administration.admin.cluster.maintenance import ReplicaMaintenance
-from holdfast_cluster.administration.admin.cluster.membership import ClusterAdmin
-from holdfast_cluster.administration.admin.deployments.registry import DeploymentAdmin
-from holdfast_cluster.administration.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
-from holdfast_cluster.administration.admin.deployments.workers import list_workers
-from holdfast_cluster.administration.admin.listener import LIMITS as ADMIN_LIMITS
-from holdfast_cluster.administration.admin.listener import PROBES, AdminHttp, role
-from holdfast_cluster.administration.admin.node_methods import Handlers
-from holdfast_cluster.administration.admin.node_requests import NodeRequests
-from holdfast_cluster.administration.admin.servicer import AdminServicer
-from holdfast_cluster.administration.rest.dispatch import Rest
-from holdfast_cluster.administration.sql.query import Queries
-from holdfast_cluster.administration.ui.pages import Pages
-from holdfast_cluster.administration.ui.sign_in import SignIn
-from holdfast_cluster.administration.workers.grpc_api import WorkersServicer
-from holdfast_cluster.administration.workers.relay import Relay
+from holdfast_cluster.admin.access.session_sharing import SHARE_SESSIONS, SessionSharing
+from holdfast_cluster.admin.access.signing_key import SIGNING_KEY, SigningKey
+from holdfast_cluster.admin.audit_tokens import TokenAudit
+from holdfast_cluster.admin.cluster.backup import BackupAdmin, ask_archive_name, ask_other_backups
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
+from holdfast_cluster.admin.cluster.membership import ClusterAdmin
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.version_keeper import SERVED_VERSIONS, VersionKeeper
+from holdfast_cluster.admin.deployments.workers import list_workers
+from holdfast_cluster.admin.listener import LIMITS as ADMIN_LIMITS
+from holdfast_cluster.admin.listener import PROBES, AdminHttp, role
+from holdfast_cluster.admin.node_methods import Handlers
+from holdfast_cluster.admin.node_requests import NodeRequests
+from holdfast_cluster.admin.rest.dispatch import Rest
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.ui.pages import Pages
+from holdfast_cluster.admin.ui.sign_in import SignIn
+from holdfast_cluster.admin.workers.grpc_api import WorkersServicer
+from holdfast_cluster.admin.workers.relay import Relay
 from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.config.config import GRPC_PORT, Config
 from holdfast_cluster.core.config.origins import parse_origins

@@ -8,7 +8,7 @@ import re
 import grpc
 from google.protobuf.message import Message
 
-from holdfast_cluster.administration.admin.audit import Audited, AuditLog
+from holdfast_cluster.admin.audit import Audited, AuditLog
 from holdfast_cluster.core.http.message import ERROR_FROM_INGRESS, INTERNAL_ERROR, Request, Responder
 from holdfast_cluster.core.http.server_state import Handler
 from holdfast_cluster.core.ingress import routes

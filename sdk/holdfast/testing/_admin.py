@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from holdfast._client.ingress import admin_code, ingress_error
-from holdfast_cluster.administration.admin.deployments.view import deployment_message, service_message
-from holdfast_cluster.administration.admin.invocations import resetting, steering
-from holdfast_cluster.administration.admin.invocations.listing import list_invocations
-from holdfast_cluster.administration.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.deployments.view import deployment_message, service_message
+from holdfast_cluster.admin.invocations import resetting, steering
+from holdfast_cluster.admin.invocations.listing import list_invocations
+from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt import Attempt
@@ -80,13 +80,13 @@ class EngineAdmin:
 
     async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
         """Run a statement on the tables of the partitions. SQLite is imported on first use, as few tests need it."""
-        from holdfast_cluster.administration.sql import engine
-        from holdfast_cluster.administration.sql.callers import with_callers
-        from holdfast_cluster.administration.sql.columns import QueryError, Row
-        from holdfast_cluster.administration.sql.result_formats import as_lists
-        from holdfast_cluster.administration.sql.scan.pages import Filter, Scan, read_page
-        from holdfast_cluster.administration.sql.scan.rows import ROWS
-        from holdfast_cluster.administration.sql.scan.table import PartitionView
+        from holdfast_cluster.admin.sql import engine
+        from holdfast_cluster.admin.sql.callers import with_callers
+        from holdfast_cluster.admin.sql.columns import QueryError, Row
+        from holdfast_cluster.admin.sql.result_formats import as_lists
+        from holdfast_cluster.admin.sql.scan.pages import Filter, Scan, read_page
+        from holdfast_cluster.admin.sql.scan.rows import ROWS
+        from holdfast_cluster.admin.sql.scan.table import PartitionView
 
         parts = [
             PartitionView(number, await each.view(), self._attempt, self._catalog(), VERSION)

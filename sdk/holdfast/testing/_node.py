@@ -17,7 +17,7 @@ import grpc.aio
 from holdfast._client.ingress import ingress_error
 from holdfast.testing._admin import EngineAdmin
 from holdfast.testing._clock import EngineClock
-from holdfast_cluster.administration.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.core.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.core.routing.admin_error import AdminError, NotFound

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from holdfast_cluster.administration.admin.cluster.backup import BackupAdmin
-from holdfast_cluster.administration.admin.cluster.maintenance import ReplicaMaintenance
-from holdfast_cluster.administration.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.cluster.backup import BackupAdmin
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.core.metrics.attention import Attention
 from holdfast_cluster.core.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.core.routing.router import Router

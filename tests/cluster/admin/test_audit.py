@@ -7,11 +7,11 @@ import logging
 import grpc
 import pytest
 
-from holdfast_cluster.administration.admin import audit_table
-from holdfast_cluster.administration.admin.audit import Audited, AuditLog
-from holdfast_cluster.administration.admin.operations import Audit, operation
-from holdfast_cluster.administration.admin.servicer import OPERATIONS
-from holdfast_cluster.administration.rest.dispatch import ROUTES
+from holdfast_cluster.admin import audit_table
+from holdfast_cluster.admin.audit import Audited, AuditLog
+from holdfast_cluster.admin.operations import Audit, operation
+from holdfast_cluster.admin.rest.dispatch import ROUTES
+from holdfast_cluster.admin.servicer import OPERATIONS
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.security import denials
 from holdfast_cluster.core.security.caller import Caller

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import grpc
 
-from holdfast_cluster.administration.admin.audit import AuditLog
-from holdfast_cluster.administration.admin.invocations.steering import BATCH_SIZE, steer_many
-from holdfast_cluster.administration.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.invocations.steering import BATCH_SIZE, steer_many
+from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.core.security.caller import ANYONE
 from holdfast_proto import admin_pb2 as pb

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from holdfast import Credentials, IngressError, SyncClient, Unavailable
-from holdfast_cluster.administration.admin import audit_table
+from holdfast_cluster.admin import audit_table
 from holdfast_cluster.core.routing import admin_error
 from tests.cluster.admin.live_node import TOKENS, live_node
 from tests.waiting import SECONDS_MAX, eventually, until

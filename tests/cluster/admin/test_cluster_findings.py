@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.administration.admin.cluster.findings import findings
+from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_proto import admin_pb2 as pb
 
 NOW_MS = 1_000_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.administration.admin.cluster.pause import set_cluster_paused
+from holdfast_cluster.admin.cluster.pause import set_cluster_paused
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_log.types import NotLeader
 

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.administration.admin import commands
+from holdfast_cluster.admin import commands
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused, ResourceExhausted, Unavailable
 from holdfast_log.types import LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings

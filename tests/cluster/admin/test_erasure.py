@@ -10,7 +10,7 @@ import zstandard
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
-from holdfast_cluster.administration.admin.erasure import deletion, rpcs, steps, tracker
+from holdfast_cluster.admin.erasure import deletion, rpcs, steps, tracker
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
 from tests.cluster.admin.live_node import LiveNode, live_node, settings_for

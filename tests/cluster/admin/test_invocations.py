@@ -10,10 +10,10 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast_cluster.administration.admin import servicer
-from holdfast_cluster.administration.admin.invocations import listing
-from holdfast_cluster.administration.admin.servicer import AdminServicer
-from holdfast_cluster.administration.admin.waits import inquiry
+from holdfast_cluster.admin import servicer
+from holdfast_cluster.admin.invocations import listing
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.waits import inquiry
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Kill, StoredFrame

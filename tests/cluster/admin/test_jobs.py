@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast_cluster.administration.admin.jobs import parts, runner, store
+from holdfast_cluster.admin.jobs import parts, runner, store
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.job import JobState
@@ -331,7 +331,7 @@ async def test_a_bulk_command_warns_if_its_job_may_exist_despite_an_error(live, 
     async def unanswered(self, job, ids, by_administrator):
         raise Unavailable("the leader did not answer")
 
-    monkeypatch.setattr("holdfast_cluster.administration.admin.jobs.store.JobStore.create", unanswered)
+    monkeypatch.setattr("holdfast_cluster.admin.jobs.store.JobStore.create", unanswered)
     result = await live.cli("invocations", "restart", "--service", "orders", "--yes")
     assert (result.code, "holdfast jobs list" in result.err) == (4, True)
 

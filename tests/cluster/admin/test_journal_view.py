@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.administration.admin.invocations.journal_view import describe, entry, type_name
+from holdfast_cluster.admin.invocations.journal_view import describe, entry, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import encode_frame, is_command

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast_cluster.administration.admin.sources.kafka_bookmarks import BookmarkStore
-from holdfast_cluster.administration.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_proto import admin_pb2 as pb
 
 

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.administration.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t

@@ -22,9 +22,9 @@ from holdfast import (
     Workflow,
     WorkflowContext,
 )
-from holdfast_cluster.administration.admin.jobs import parts, store
-from holdfast_cluster.administration.admin.namespaces import steps
-from holdfast_cluster.administration.admin.servicer import AdminServicer
+from holdfast_cluster.admin.jobs import parts, store
+from holdfast_cluster.admin.namespaces import steps
+from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_partition_processor.leader import waiting_calls

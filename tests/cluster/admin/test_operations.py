@@ -9,12 +9,12 @@ from typing import get_type_hints
 import pytest
 from jsonschema import Draft202012Validator
 
-from holdfast_cluster.administration.admin.operations import operation, operations_of
-from holdfast_cluster.administration.admin.servicer import OPERATIONS
-from holdfast_cluster.administration.admin.servicer import AdminServicer as Admin
-from holdfast_cluster.administration.rest import openapi
-from holdfast_cluster.administration.rest.generated import generated_route
-from holdfast_cluster.administration.rest.routes import RestRequest, Routes, split_target
+from holdfast_cluster.admin.operations import operation, operations_of
+from holdfast_cluster.admin.rest import openapi
+from holdfast_cluster.admin.rest.generated import generated_route
+from holdfast_cluster.admin.rest.routes import RestRequest, Routes, split_target
+from holdfast_cluster.admin.servicer import OPERATIONS
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission

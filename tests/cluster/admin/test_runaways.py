@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.administration.admin.jobs import parts, runner
+from holdfast_cluster.admin.jobs import parts, runner
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.model.command import SetLimitRule
 from holdfast_partition_processor.model.flow import Limit, LimitRule

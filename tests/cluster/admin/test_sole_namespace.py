@@ -7,9 +7,9 @@ import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, Service
-from holdfast_cluster.administration.sql.columns import OWNER
-from holdfast_cluster.administration.sql.query import Queries
-from holdfast_cluster.administration.sql.scan.pages import Page, Scan
+from holdfast_cluster.admin.sql.columns import OWNER
+from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.sql.scan.pages import Page, Scan
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.router import Router

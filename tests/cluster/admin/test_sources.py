@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.administration.admin.sources import registry as sources
-from holdfast_cluster.administration.admin.sources.registry import SILENT_MS, SourceRegistry
+from holdfast_cluster.admin.sources import registry as sources
+from holdfast_cluster.admin.sources.registry import SILENT_MS, SourceRegistry
 from holdfast_cluster.core.routing.admin_error import NotFound, Refused
 from holdfast_proto import admin_pb2 as pb
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.administration.admin import state as state_admin
-from holdfast_cluster.administration.admin.state import StateAdmin
+from holdfast_cluster.admin import state as state_admin
+from holdfast_cluster.admin.state import StateAdmin
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.model.command import Effects, ServiceType, StoredFrame
 from holdfast_proto import admin_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.administration.admin.cluster.maintenance import explain_retained_entries
+from holdfast_cluster.admin.cluster.maintenance import explain_retained_entries
 from holdfast_proto import admin_pb2 as pb
 
 

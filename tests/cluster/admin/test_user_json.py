@@ -7,8 +7,8 @@ import json
 import msgspec
 import pytest
 
-from holdfast_cluster.administration.admin.documents import value_of
-from holdfast_cluster.administration.admin.schedules.documents import schedule_document
+from holdfast_cluster.admin.documents import value_of
+from holdfast_cluster.admin.schedules.documents import schedule_document
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 

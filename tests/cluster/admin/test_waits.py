@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.administration.admin.invocations.view import locked_since_ms
-from holdfast_cluster.administration.admin.leader_requests import EarlierRelease, NoLeader
-from holdfast_cluster.administration.admin.servicer import AdminServicer
-from holdfast_cluster.administration.admin.waits import blockages, inquiry
-from holdfast_cluster.administration.admin.waits.cause_text import put_into_words
+from holdfast_cluster.admin.invocations.view import locked_since_ms
+from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.waits import blockages, inquiry
+from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.metrics.problem_messages import describe_trouble
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.core.routing.router import Router

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from holdfast_cluster.administration.admin.commands import submit_command
+from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.core.backup import archiver, node_backup, snapshot_sources
 from holdfast_cluster.core.backup.log_reader import format_time

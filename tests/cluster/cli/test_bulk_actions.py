@@ -10,7 +10,7 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.administration.admin import leader_requests
+from holdfast_cluster.admin import leader_requests
 from holdfast_cluster.cli.invocations.bulk_actions import BATCH_SIZE
 from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2 as pb

@@ -12,7 +12,7 @@ from jsonschema import Draft202012Validator  # type: ignore[import-untyped]  # i
 
 from holdfast import Context, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast.discovery import manifest
-from holdfast_cluster.administration.admin.deployments.openapi import document
+from holdfast_cluster.admin.deployments.openapi import document
 from holdfast_proto import admin_pb2
 from tests.cluster.real_node import RealNode
 

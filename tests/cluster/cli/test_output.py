@@ -11,7 +11,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast_cluster.administration.admin.documents import document_of, value_of
+from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.cluster.top import LiveCluster
 from holdfast_cluster.cli.common import output
 from holdfast_cluster.cli.common.durations import format_span

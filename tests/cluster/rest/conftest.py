@@ -6,9 +6,9 @@ import json
 import pytest
 from jsonschema import Draft202012Validator
 
-from holdfast_cluster.administration.rest import openapi
-from holdfast_cluster.administration.rest.dispatch import ROUTES
-from holdfast_cluster.administration.rest.routes import VERSION_MAX, split_target
+from holdfast_cluster.admin.rest import openapi
+from holdfast_cluster.admin.rest.dispatch import ROUTES
+from holdfast_cluster.admin.rest.routes import VERSION_MAX, split_target
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,6 @@
 """The route that lists limits, on a node in this process."""
 
-from holdfast_cluster.administration.sql.query import Answer, Queries
+from holdfast_cluster.admin.sql.query import Answer, Queries
 from tests.cluster.admin.live_node import live_node
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from holdfast_cluster.administration.admin.node_requests import NodeRequests
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.routing.admin_error import AdminError, ResourceExhausted, Unavailable
 from holdfast_cluster.core.routing.links import Channel, Links
 from holdfast_log.network.transport_memory import MemoryNetwork

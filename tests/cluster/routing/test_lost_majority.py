@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_cluster.administration.admin.leader_requests import NoLeader, at_leader
+from holdfast_cluster.admin.leader_requests import NoLeader, at_leader
 from holdfast_cluster.core.routing import router as routing
 from tests.waiting import SECONDS_MAX
 

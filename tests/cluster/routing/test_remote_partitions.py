@@ -9,7 +9,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from holdfast_cluster.administration.admin.leader_requests import at_leader
+from holdfast_cluster.admin.leader_requests import at_leader
 from holdfast_cluster.core.routing import remote_node
 from holdfast_cluster.core.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.core.routing.links import Links

@@ -18,8 +18,8 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from holdfast_cluster.administration.admin.listener import AdminHttp
-from holdfast_cluster.administration.rest.dispatch import ROUTES
+from holdfast_cluster.admin.listener import AdminHttp
+from holdfast_cluster.admin.rest.dispatch import ROUTES
 from holdfast_cluster.core.ingress import routes
 from holdfast_cluster.core.security.guards import OPERATOR_METADATA
 from holdfast_proto import admin_pb2, ingress_pb2, log_pb2, worker_pb2

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_cluster.administration.admin.access.names import kind_of, to_local, to_stored
-from holdfast_cluster.administration.admin.servicer import OPERATIONS
+from holdfast_cluster.admin.access.names import kind_of, to_local, to_stored
+from holdfast_cluster.admin.servicer import OPERATIONS
 from holdfast_cluster.core.routing.admin_error import Forbidden
 from holdfast_cluster.core.security.caller import ForbiddenNamespace
 from holdfast_cluster.core.security.tokens import Tokens, TokensError, caller_with, make_token

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.administration.admin.operations import Audit
-from holdfast_cluster.administration.admin.servicer import OPERATIONS
-from holdfast_cluster.administration.admin.servicer import AdminServicer as Admin
-from holdfast_cluster.administration.rest.dispatch import ROUTES
-from holdfast_cluster.administration.rest.routes import Routes
+from holdfast_cluster.admin.operations import Audit
+from holdfast_cluster.admin.rest.dispatch import ROUTES
+from holdfast_cluster.admin.rest.routes import Routes
+from holdfast_cluster.admin.servicer import OPERATIONS
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.core.security.guards import GrpcGuard
 from holdfast_cluster.core.security.permissions import INGRESS_PERMISSIONS, LOG_PERMISSIONS, Permission, strictest
 

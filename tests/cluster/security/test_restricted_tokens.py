@@ -12,8 +12,8 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 import pytest
 
 from holdfast import Client, Credentials, IngressError, SyncClient
-from holdfast_cluster.administration.sql.columns import COLUMNS
-from holdfast_cluster.administration.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.admin.sql.columns import COLUMNS
+from holdfast_cluster.admin.sql.visibility import OWNERS, STATUS_COLUMNS
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id

@@ -9,13 +9,13 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast_cluster.administration.admin.access.enforcement import run_restricted
-from holdfast_cluster.administration.admin.access.redaction import VISIBLE_FIELDS, redact
-from holdfast_cluster.administration.admin.access.restrictions import RestrictedCall
-from holdfast_cluster.administration.admin.servicer import AdminServicer as Admin
-from holdfast_cluster.administration.admin.waits.cause_text import put_into_words
-from holdfast_cluster.administration.sql.columns import COLUMNS
-from holdfast_cluster.administration.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.admin.access.enforcement import run_restricted
+from holdfast_cluster.admin.access.redaction import VISIBLE_FIELDS, redact
+from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.servicer import AdminServicer as Admin
+from holdfast_cluster.admin.sql.columns import COLUMNS
+from holdfast_cluster.admin.sql.visibility import OWNERS, STATUS_COLUMNS
+from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.config.origins import normalize_origins
 from holdfast_cluster.core.http.message import CORS, Request
 from holdfast_cluster.core.ingress.browsers import AllowedOrigins

@@ -9,8 +9,8 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
-from holdfast_cluster.administration.ui.pages import Pages
-from holdfast_cluster.administration.ui.sign_in import SignIn
+from holdfast_cluster.admin.ui.pages import Pages
+from holdfast_cluster.admin.ui.sign_in import SignIn
 from holdfast_cluster.core.config.config import SecurityConfig
 from holdfast_cluster.core.http.message import ANONYMOUS_BODY_BYTES_MAX, HttpLimits
 from holdfast_cluster.core.http.server import HttpServer

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.administration.admin.access.session_sharing import FILE
+from holdfast_cluster.admin.access.session_sharing import FILE
 from holdfast_cluster.core.config.config import SecurityConfig
 from holdfast_cluster.core.http.message import Head, Request
 from holdfast_cluster.core.security import sessions as sessions_module

@@ -11,7 +11,7 @@ pytest.importorskip("confluent_kafka", reason="installed by make install")
 from confluent_kafka import KafkaError, Producer
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.administration.admin.sources.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.programs.sources.kafka import bookmarks as kafka_bookmarks

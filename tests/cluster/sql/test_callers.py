@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from holdfast_cluster.administration.sql.callers import with_callers
-from holdfast_cluster.administration.sql.columns import Row
-from holdfast_cluster.administration.sql.scan.pages import Filter
+from holdfast_cluster.admin.sql.callers import with_callers
+from holdfast_cluster.admin.sql.columns import Row
+from holdfast_cluster.admin.sql.scan.pages import Filter
 
 CALLED = [("a", "shop/buy", "inv_1"), ("b", None, "inv_2"), ("c", None, None), ("d", None, "inv_gone")]
 CALLERS = {"inv_2": "shop/sell"}

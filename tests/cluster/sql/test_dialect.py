@@ -7,11 +7,11 @@ import nanoarrow as na
 import pytest
 from nanoarrow.ipc import InputStream
 
-from holdfast_cluster.administration.sql.columns import ROW_COUNT, QueryError
-from holdfast_cluster.administration.sql.dialect import functions
-from holdfast_cluster.administration.sql.dialect.translation import translate
-from holdfast_cluster.administration.sql.engine import run
-from holdfast_cluster.administration.sql.result_formats import as_arrow, as_json
+from holdfast_cluster.admin.sql.columns import ROW_COUNT, QueryError
+from holdfast_cluster.admin.sql.dialect import functions
+from holdfast_cluster.admin.sql.dialect.translation import translate
+from holdfast_cluster.admin.sql.engine import run
+from holdfast_cluster.admin.sql.result_formats import as_arrow, as_json
 
 
 def result(statement):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.administration.sql.scan.grouping import RowGrouper
+from holdfast_cluster.admin.sql.scan.grouping import RowGrouper
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status

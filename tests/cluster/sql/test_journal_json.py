@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from holdfast_cluster.administration.sql.scan.journal_json import (
+from holdfast_cluster.admin.sql.scan.journal_json import (
     FULL_ENTRY_BYTES_MAX,
     full_json,
     future_json,

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_cluster.administration.sql.columns import COLUMNS, SCHEMA_COLUMNS, SCHEMA_TABLE
-from holdfast_cluster.administration.sql.dialect import functions
-from holdfast_cluster.administration.sql.dialect.operators import CAST_TYPES
-from holdfast_cluster.administration.sql.enumerations import ENUMERATIONS
-from holdfast_cluster.administration.sql.query import _GLOBAL
-from holdfast_cluster.administration.sql.scan.rows import ROWS
+from holdfast_cluster.admin.sql.columns import COLUMNS, SCHEMA_COLUMNS, SCHEMA_TABLE
+from holdfast_cluster.admin.sql.dialect import functions
+from holdfast_cluster.admin.sql.dialect.operators import CAST_TYPES
+from holdfast_cluster.admin.sql.enumerations import ENUMERATIONS
+from holdfast_cluster.admin.sql.query import _GLOBAL
+from holdfast_cluster.admin.sql.scan.rows import ROWS
 
 MANUAL = Path(__file__).parents[3] / "docs" / "sql.md"
 TABLES = {**dict(sorted(COLUMNS.items())), SCHEMA_TABLE: SCHEMA_COLUMNS}

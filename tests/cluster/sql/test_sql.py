@@ -16,12 +16,12 @@ import pytest
 from msgspec.msgpack import decode, encode
 from nanoarrow.ipc import InputStream
 
-from holdfast_cluster.administration.sql.columns import QueryError
-from holdfast_cluster.administration.sql.dialect.translation import translate
-from holdfast_cluster.administration.sql.engine import FullSortRequired, run
-from holdfast_cluster.administration.sql.query import Queries
-from holdfast_cluster.administration.sql.scan.pages import Filter, Page, Scan
-from holdfast_cluster.administration.sql.scan.values import time_text
+from holdfast_cluster.admin.sql.columns import QueryError
+from holdfast_cluster.admin.sql.dialect.translation import translate
+from holdfast_cluster.admin.sql.engine import FullSortRequired, run
+from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.sql.scan.pages import Filter, Page, Scan
+from holdfast_cluster.admin.sql.scan.values import time_text
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.model.ids import partition_key_of

@@ -8,16 +8,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.administration.sql.query import _Query
-from holdfast_cluster.administration.sql.scan import time_order
-from holdfast_cluster.administration.sql.scan.pages import Filter
-from holdfast_cluster.administration.sql.scan.time_order import (
+from holdfast_cluster.admin.sql.query import _Query
+from holdfast_cluster.admin.sql.scan import time_order
+from holdfast_cluster.admin.sql.scan.pages import Filter
+from holdfast_cluster.admin.sql.scan.time_order import (
     NO_MORE,
     TimeOrderPage,
     TimeOrderRequest,
     read_time_order_page,
 )
-from holdfast_cluster.administration.sql.scan.values import id_text
+from holdfast_cluster.admin.sql.scan.values import id_text
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model import tables as t

@@ -2,8 +2,8 @@
 
 import pytest
 
-from holdfast_cluster.administration.sql.scan.pages import Filter, value_test
-from holdfast_cluster.administration.sql.visibility import Visibility
+from holdfast_cluster.admin.sql.scan.pages import Filter, value_test
+from holdfast_cluster.admin.sql.visibility import Visibility
 from holdfast_cluster.core.security.caller import Caller
 
 TABLE = "sys_invocation"

@@ -4,10 +4,10 @@ import sqlite3
 from collections import Counter
 from functools import partial
 
-from holdfast_cluster.administration.sql.callers import with_callers
-from holdfast_cluster.administration.sql.columns import COLUMNS, ROW_COUNT
-from holdfast_cluster.administration.sql.engine import run
-from holdfast_cluster.administration.sql.scan.pages import value_test
+from holdfast_cluster.admin.sql.callers import with_callers
+from holdfast_cluster.admin.sql.columns import COLUMNS, ROW_COUNT
+from holdfast_cluster.admin.sql.engine import run
+from holdfast_cluster.admin.sql.scan.pages import value_test
 
 
 class Twins:

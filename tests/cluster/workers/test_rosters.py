@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.administration.workers import relay
+from holdfast_cluster.admin.workers import relay
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from tests.partition_processor.invoker.test_worker_pool import connect

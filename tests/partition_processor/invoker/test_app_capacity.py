@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from holdfast_cluster.administration.admin.deployments.queues import NO_PROCESS, local_queues
+from holdfast_cluster.admin.deployments.queues import NO_PROCESS, local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.attempt import Phase

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from holdfast_cluster.administration.admin.deployments.queues import local_queues
+from holdfast_cluster.admin.deployments.queues import local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.leader.leadership import LeaderDuties

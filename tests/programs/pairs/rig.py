@@ -25,8 +25,8 @@ from holdfast import Client, Codec
 from holdfast.testing._app import UNAVAILABLE, EngineApp
 from holdfast.testing._driver import EngineConnection, EngineFailed
 from holdfast.testing._node import DIRECTORY, NAME, SEGMENT_BYTES, EngineNode
-from holdfast_cluster.administration.admin.limits import set_limit
-from holdfast_cluster.administration.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.limits import set_limit
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.core.http.message import Request
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.core.ingress.http_api import IngressHttp

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from holdfast.testing import Engine
-from holdfast_cluster.administration.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2

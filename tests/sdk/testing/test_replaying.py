@@ -11,7 +11,7 @@ import pytest
 from holdfast import Codec, Context, Service
 from holdfast.replaying import NotReplayable, replay
 from holdfast.testing import Engine
-from holdfast_cluster.administration.admin.invocations.view import invocation_detail
+from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
 

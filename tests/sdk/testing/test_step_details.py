@@ -6,7 +6,7 @@ import pytest
 
 from holdfast import TerminalError, UsageError, set_step_details
 from holdfast.testing import Engine, HandlerFailed
-from holdfast_cluster.administration.rest.insight import _entry
+from holdfast_cluster.admin.rest.insight import _entry
 from holdfast_cluster.cli.invocations.timeline import show_detail
 from tests.sdk.testing.step_tools import detail_of
 from tests.sdk.testing.test_codec import Scrambled

@@ -20,9 +20,9 @@ import pytest
 
 from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import Process
-from holdfast_cluster.administration.admin.servicer import OPERATIONS
-from holdfast_cluster.administration.rest.dispatch import ROUTES
-from holdfast_cluster.administration.sql.columns import COLUMNS
+from holdfast_cluster.admin.rest.dispatch import ROUTES
+from holdfast_cluster.admin.servicer import OPERATIONS
+from holdfast_cluster.admin.sql.columns import COLUMNS
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2_grpc import AdminStub

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of, enum_name
+from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType, local_time
 from holdfast_cluster.cli.common.options import client_options

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
 from holdfast_cluster.cli.cluster.recover import recover
@@ -455,7 +455,7 @@ def _count_held(status: pb.ClusterStatus, name: str) -> int:
 
 
 def _count_active_machines(status: pb.ClusterStatus) -> int:
-    from holdfast_cluster.administration.admin.cluster.findings import count_active_machines
+    from holdfast_cluster.admin.cluster.findings import count_active_machines
 
     return count_active_machines(status.nodes)
 

@@ -157,7 +157,7 @@ def _reporting_errors() -> Iterator[None]:
 
 
 def _print_findings(recovered: Recovered, *, repartitions: bool) -> None:
-    from holdfast_cluster.administration.admin.display import format_time
+    from holdfast_cluster.admin.display import format_time
 
     for warning in recovered.warnings:
         click.echo(printable(f"warning: {warning}"), err=True)

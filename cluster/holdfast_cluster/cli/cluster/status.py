@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.backup import summary as backup_summary
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import format_span, now_ms

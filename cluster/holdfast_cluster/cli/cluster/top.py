@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.tables import (
     NODE_COLUMNS,
     PARTITION_COLUMNS,

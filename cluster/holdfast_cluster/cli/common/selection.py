@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from holdfast_cluster.administration.admin.documents import enum_name
+from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import DurationType, now_ms
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed

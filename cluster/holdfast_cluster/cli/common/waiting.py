@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of, value_of
+from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id, retry_overloaded
 from holdfast_cluster.cli.common.durations import format_span, now_ms
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed

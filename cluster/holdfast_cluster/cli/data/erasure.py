@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of, enum_name
+from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import DurationType, local_time

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from holdfast_cluster.administration.admin.documents import value_of
+from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, connect, failure_of
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed

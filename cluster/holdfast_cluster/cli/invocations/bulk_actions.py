@@ -17,8 +17,8 @@ from uuid import uuid4
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
-from holdfast_cluster.administration.admin.jobs.actions import ACTIONS, IDS_MAX, NEW_IDENTITY, NOTHING_CHANGED
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NEW_IDENTITY, NOTHING_CHANGED
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
 from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
@@ -352,7 +352,7 @@ def _select(node: Connection, operation: Operation, selection: InvocationFilter,
 def _run_waves(node: Connection, operation: Operation, ids: list[str]) -> Tally:
     """Apply the operation in waves, so that all waiting invocations end before those that they wait behind.
 
-    The node assigns the waves; see `holdfast_cluster.administration.admin.invocations.waves`."""
+    The node assigns the waves; see `holdfast_cluster.admin.invocations.waves`."""
     tally = Tally()
     wave = 1 if len(ids) > 1 else 0
     with Progress() as progress:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast_cluster.administration.admin.documents import value_of
+from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import Connection, connect, failure_of
 from holdfast_cluster.cli.common.dry_run import print_dry_run_of_call
 from holdfast_cluster.cli.common.durations import WhenType, local_time, now_ms

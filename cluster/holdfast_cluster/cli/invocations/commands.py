@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import Metadata, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
 from holdfast_cluster.cli.common.durations import format_span, now_ms

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of, enum_name
+from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time

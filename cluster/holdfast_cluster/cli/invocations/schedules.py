@@ -76,7 +76,7 @@ def create(
       holdfast schedules create report reports/daily '"eu"' --cron "0 7 * * 1-5" --time-zone Europe/Berlin
       holdfast schedules create refresh cache/prices/refresh --every "5 min" --overlap queue
     """
-    from holdfast_cluster.administration.admin.schedules.documents import BadSchedule, NewSchedule, schedule_of
+    from holdfast_cluster.admin.schedules.documents import BadSchedule, NewSchedule, schedule_of
     from holdfast_partition_processor.model.schedule import DUE
     from holdfast_proto import admin_pb2
 
@@ -116,7 +116,7 @@ def list_schedules(service: str | None, limit: int, address: str, as_json: bool)
     Example:
       holdfast schedules list --service reports
     """
-    from holdfast_cluster.administration.admin.schedules.documents import schedule_document, target_of
+    from holdfast_cluster.admin.schedules.documents import schedule_document, target_of
 
     with connect(address) as node:
         found = sorted(_list_schedules(node, service, limit), key=lambda state: state.schedule.name)
@@ -150,7 +150,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
     Example:
       holdfast schedules describe reports/daily
     """
-    from holdfast_cluster.administration.admin.schedules.documents import schedule_document, target_of
+    from holdfast_cluster.admin.schedules.documents import schedule_document, target_of
 
     state = _get_schedule(name, address, 5)
     if as_json:
@@ -197,7 +197,7 @@ def next_times(name: str, count: int, address: str, as_json: bool) -> None:
     Example:
       holdfast schedules next reports/daily --count 3
     """
-    from holdfast_cluster.administration.admin.schedules.documents import time_text
+    from holdfast_cluster.admin.schedules.documents import time_text
 
     state = _get_schedule(name, address, count)
     if as_json:
@@ -293,7 +293,7 @@ def backfill(name: str, start: str, end: str | None, address: str, as_json: bool
     Example:
       holdfast schedules backfill reports/daily --from 2026-12-01 --until 2026-12-07 --dry-run
     """
-    from holdfast_cluster.administration.admin.schedules.documents import BadSchedule, moment_ms, period_end_ms
+    from holdfast_cluster.admin.schedules.documents import BadSchedule, moment_ms, period_end_ms
     from holdfast_proto import admin_pb2
 
     state = _get_schedule(name, address, 0)
@@ -356,7 +356,7 @@ def _apply_to_each(names: tuple[str, ...], rpc: str, done: str, address: str, as
 
 
 def _run_schedule(request: admin_pb2.RunScheduleRequest, address: str, as_json: bool) -> None:
-    from holdfast_cluster.administration.admin.schedules.documents import run_document, time_text
+    from holdfast_cluster.admin.schedules.documents import run_document, time_text
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
@@ -378,7 +378,7 @@ def _run_schedule(request: admin_pb2.RunScheduleRequest, address: str, as_json: 
 
 
 def _print_json(state: admin_pb2.ScheduleState) -> None:
-    from holdfast_cluster.administration.admin.schedules.documents import schedule_document
+    from holdfast_cluster.admin.schedules.documents import schedule_document
 
     print_json(schedule_document(state))
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.durations import WhenType, now_ms
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run

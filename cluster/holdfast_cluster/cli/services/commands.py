@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast_cluster.administration.admin.deployments import settings as service_options
-from holdfast_cluster.administration.admin.documents import document_of, enum_name
+from holdfast_cluster.admin.deployments import settings as service_options
+from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import duration_ms, format_span
@@ -109,7 +109,7 @@ def openapi_document(names: tuple[str, ...], address: str, as_json: bool) -> Non
     Example:
       holdfast services openapi counter > counter.json
     """
-    from holdfast_cluster.administration.admin.deployments import openapi
+    from holdfast_cluster.admin.deployments import openapi
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:

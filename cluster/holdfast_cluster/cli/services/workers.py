@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast_cluster.administration.admin.documents import document_of
+from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import format_span, local_time, now_ms
 from holdfast_cluster.cli.common.options import client_options

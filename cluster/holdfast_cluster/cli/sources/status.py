@@ -32,7 +32,7 @@ def list_sources(address: str, as_json: bool) -> None:
     Example:
       holdfast sources list
     """
-    from holdfast_cluster.administration.admin.documents import document_of
+    from holdfast_cluster.admin.documents import document_of
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:

@@ -1,6 +1,6 @@
 """Permissions, the roles that grant them, and the permission that each gRPC method of clients requires.
 
-Admin operations declare their permission with their implementation; see `administration.admin.operations`.
+Admin operations declare their permission with their implementation; see `admin.operations`.
 """
 
 from __future__ import annotations

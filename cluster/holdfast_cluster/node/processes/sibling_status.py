@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from holdfast_cluster.administration.admin.listener import LEADING, NodeStatus, ServerReadiness
-from holdfast_cluster.administration.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
-from holdfast_cluster.administration.admin.node_requests import NodeRequests
+from holdfast_cluster.admin.listener import LEADING, NodeStatus, ServerReadiness
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.coordination.coordination import Coordination
 from holdfast_cluster.core.metrics.catalog import PROCESS_UP, Reading
 from holdfast_cluster.core.routing.admin_error import AdminError

@@ -1,0 +1,82 @@
+"""Confines the admin operations on what belongs to a namespace, but to none of its services.
+
+A *namespace rule* wraps an operation as a restriction does, but for every caller. It sees stored names.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message import Message
+
+from holdfast_cluster.admin.access.restrictions import RestrictedCall, confine_trouble, retain
+from holdfast_cluster.admin.deployments.registry import unknown_deployment
+from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod
+from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.core.routing.admin_error import Forbidden, InvalidRequest, NotUpgraded
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, UpgradeIncomplete
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import NAMESPACE_HEADER, namespace_of
+
+CHECK_NAMESPACES = NodeMethod("CheckNamespaces", NOTHING, NOTHING)
+"""The method with which a node asks the leader of partition 0 whether all nodes know namespaces."""
+
+
+async def check_upgraded(node: AdminNode) -> None:
+    """Raise NotUpgraded while an earlier release might run a namespace's request as one of the default namespace."""
+    if node.router.alone or node.catalog.namespace_names:
+        return
+    try:
+        await CHECK_NAMESPACES.at_leader(node.router, CATALOG_PARTITION, None)
+    except EarlierRelease as error:
+        raise NotUpgraded(error.message) from None
+
+
+async def serve_check(node: AdminNode, _: None) -> None:
+    """Handle CHECK_NAMESPACES."""
+    if behind := node.processors[CATALOG_PARTITION].behind(NAMESPACES_FORMAT):
+        raise NotUpgraded(str(UpgradeIncomplete(behind)))
+
+
+async def by_name(call: RestrictedCall, request: Message) -> Any:
+    """The rule of an operation that reaches only what its request names. `names` has put that into the namespace."""
+    return await call.run(request)
+
+
+async def register_deployment(call: RestrictedCall, request: pb.RegisterDeploymentRequest) -> Any:
+    if request.namespace:
+        raise InvalidRequest(f"namespace is set by the node; name it in the metadata {NAMESPACE_HEADER}")
+    request.namespace = call.caller.namespace
+    return await call.run(request)
+
+
+async def move_deployment(call: RestrictedCall, request: pb.MoveDeploymentRequest) -> Any:
+    deployment: pb.Deployment = await call.look_up("GetDeployment", pb.GetDeploymentRequest(id=request.id))
+    if not any(call.caller.covers(service.name) for service in deployment.services):
+        raise unknown_deployment(request.id)
+    return await call.run(request)
+
+
+async def kafka_plan(call: RestrictedCall, request: pb.GetKafkaPlanRequest) -> pb.KafkaPlan:
+    plan: pb.KafkaPlan = await call.run(request)
+    retain(plan.clusters, lambda cluster: namespace_of(cluster.name) == call.caller.namespace)
+    retain(plan.subscriptions, lambda subscription: namespace_of(subscription.id) == call.caller.namespace)
+    return plan
+
+
+async def list_sources(call: RestrictedCall, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
+    response: pb.ListSourcesResponse = await call.run(request)
+    retain(response.sources, lambda source: namespace_of(source.name) == call.caller.namespace)
+    return response
+
+
+async def get_status(call: RestrictedCall, request: pb.GetStatusRequest) -> pb.StatusResponse:
+    """Return the status of the whole cluster, with the troubles and queues of one namespace."""
+    if not call.caller.reaches_cluster:
+        raise Forbidden(call.caller.needs_cluster("GetStatus"))
+    status: pb.StatusResponse = await call.run(request)
+    retain(status.troubles, lambda trouble: confine_trouble(call.caller, call.catalog, trouble))
+    retain(status.queues, lambda queue: call.caller.covers(queue.service))
+    return status

@@ -1,0 +1,206 @@
+"""Hides payloads in the responses of admin operations, for a token whose role sees only status.
+
+The tables list what is visible. Every other text or bytes field is replaced, and an operation whose response type is
+not listed is refused, so a field that is added later stays hidden until somebody has considered it. Numbers, booleans
+and enums are always visible.
+
+Names and keys are visible, because they identify things: object and idempotency keys, search attributes, the details of
+steps, and the names of steps, signals and limits. Failure messages are hidden, because they often quote values; their
+codes are visible.
+
+The text of a cause is made again from its redacted fields. The summaries of journal entries and ``waiting_for`` mix
+status with values, and arrive as text, so only a beginning that matches a known sentence is kept.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from holdfast_cluster.admin.waits.cause_text import put_into_words
+from holdfast_cluster.core.security.caller import HIDDEN
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.framing import MessageType, is_notification
+
+_VISIBLE: Mapping[str, str] = {
+    # deployments and services
+    "ListDeploymentsResponse": "",
+    "Deployment": "id address sdk metadata",
+    "ServiceRevision": "name",
+    "HttpEndpoint": "headers assume_role",  # The values of the headers are never shown.
+    "EndpointState": "failure",
+    "ListWorkersResponse": "silent_nodes",
+    "Queue": "service deployment_id version",  # Its reason comes from the app.
+    "WorkerVersion": "version state",
+    "Worker": "name sdk nodes relayed_nodes",
+    "ListServicesResponse": "",
+    "Service": "deployment_id",
+    "ServiceManifest": "name documentation metadata",
+    "HandlerManifest": "name documentation metadata",
+    "Payload": "content_type json_schema",
+    "Options": "eager_state",
+    "HandlerSettings": "handler",
+    # invocations
+    "ListInvocationsResponse": "next_page_token",
+    "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
+    " on_failure on_failure_id earlier_run_of replaced_run_id",
+    "InvocationReset": "earlier_run_id",
+    "InvocationDetail": "calling_service calling_token",
+    "JournalEntry": "type_name name issued_at details",
+    "LogLine": "level",
+    "Awaited": "awakeable_id signal",
+    "Explanation": "deadlock",
+    "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address",
+    "LimitUsage": "allows",
+    "InvocationRef": "id service handler key",
+    "ListCallsResponse": "",
+    "CallGroup": "state",
+    "Call": "state",
+    "QueryResponse": "columns rows",  # `sql.visibility` hides payloads before the statement sees them.
+    "MissingPartition": "reason",
+    # jobs
+    "ListJobsResponse": "",
+    "Job": "id deleted_namespace deployment from_step rate problem created_by services cancelled_by",
+    "JobFilter": "service handler key scope deployment since until status attribute",
+    "ListJobItemsResponse": "next_page_token",
+    "JobItem": "id new_id message",
+    "JobPreview": "",
+    "Group": "service handler deployment_id",
+    # namespaces
+    "ListNamespacesResponse": "",
+    "Namespace": "name deletion_job",
+    "NamespaceQuotas": "",
+    "ServiceExport": "service to",
+    # schedules and sources
+    "ListSchedulesResponse": "next_page_token",
+    "ScheduleState": "last_invocation_id running_invocation_id warning",
+    "Schedule": "name service handler key content_type cron time_zone",
+    "ListSourcesResponse": "",
+    "SourceState": "name processes",
+    "KafkaPlan": "",  # Readers get it only through the REST routes, which remove its secrets.
+    "KafkaCluster": "name properties",
+    "KafkaSubscription": "id source sink options",
+    # the cluster
+    "StatusResponse": "version node cluster",
+    "ListTroublesResponse": "silent",
+    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit",
+    "ClusterStatus": "cluster controller",
+    "Finding": "message",  # GetClusterStatus redacts the troubles before it describes them here.
+    "ClusterNode": "name zone fabric_address http_address grpc_address admin_address machine",
+    "Partition": "leader going_on",
+    "Replica": "node",
+    "BackupStatus": "url problem",
+    "BackupGroup": "name node problem",
+}
+VISIBLE_FIELDS = {message: frozenset(fields.split()) for message, fields in _VISIBLE.items()}
+"""The text and bytes fields that hold no payloads, by the name of their message."""
+
+_QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
+_TARGET = r"\S+ "
+"""The beginning of the description of a call. A blank precedes its input."""
+_EVENT = rf"[^\[]+\[{_QUOTED}\] "
+"""The name and the key of an event, which precede its value."""
+_FAILED = r"failed with \d+: "
+
+
+def _any_of(*patterns: str) -> re.Pattern[str]:
+    return re.compile("|".join(patterns), re.DOTALL)
+
+
+_WAIT = _any_of(
+    r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
+    r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
+    rf"(?:id of the )?call of {_TARGET}",
+    rf"updates$|the answer of the run of .*|receipt of the event {_EVENT}",
+    r"its batch|the end of (?:its debounce|the call that it has cancelled)",
+)
+_RESULT = _any_of(
+    r"cancelled by an operator or a caller$", rf"(?:awakeable \d+ completed: |cancelled: |signal \d+: )?(?:{_FAILED})?"
+)
+_WHOLE = _any_of(".*")
+_DETAILS: Mapping[int, re.Pattern[str]] = {
+    MessageType.OUTPUT: _RESULT,
+    MessageType.PUBLISH_EVENT: _any_of(_EVENT),
+    MessageType.CALL: _any_of(_TARGET),
+    MessageType.ONE_WAY_CALL: _any_of(_TARGET),
+    **dict.fromkeys(
+        (
+            MessageType.SLEEP,
+            MessageType.SLEEP_COMPLETION,
+            MessageType.CALL_INVOCATION_ID_COMPLETION,
+            MessageType.GET_PROMISE,
+            MessageType.PEEK_PROMISE,
+            MessageType.ATTACH_INVOCATION,
+            MessageType.GET_INVOCATION_OUTPUT,
+            MessageType.PUBLISH_EVENT_COMPLETION,
+            MessageType.AWAIT_EVENT,
+            MessageType.WITHDRAW_EVENT_WAIT,
+            MessageType.SET_ATTRIBUTES,
+            MessageType.ACQUIRE_PERMIT,
+            MessageType.ACQUIRE_PERMIT_COMPLETION,
+        ),
+        _WHOLE,
+    ),
+}
+"""The visible beginning of a journal entry's summary, by the entry's type."""
+_REASONS_WITHOUT_PAYLOADS = frozenset({pb.Trouble.UNREACHABLE, pb.Trouble.OVERLOADED})
+
+
+def can_redact(response_type: type[Message]) -> bool:
+    return response_type.DESCRIPTOR.name in VISIBLE_FIELDS
+
+
+def redact(message: Message) -> None:
+    """Hide the payloads in a message and in all that it contains."""
+    name = message.DESCRIPTOR.name
+    fields: list[tuple[Any, Any]] = list(message.ListFields())
+    for field, value in fields:
+        if field.name in VISIBLE_FIELDS.get(name, ()):
+            continue
+        if (partly := _PARTLY_VISIBLE.get((name, field.name))) is not None:
+            if field.is_repeated:
+                value[:] = [partly(message, each) for each in value]
+            else:
+                setattr(message, field.name, partly(message, value))
+        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
+            message.ClearField(field.name)
+        elif field.message_type is not None:
+            for each in value if field.is_repeated else (value,):
+                redact(each)
+        elif field.type in (FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_BYTES):
+            hidden = HIDDEN if field.type == FieldDescriptor.TYPE_STRING else HIDDEN.encode()
+            if field.is_repeated:
+                value[:] = [hidden] * len(value)
+            else:
+                setattr(message, field.name, hidden)
+    if isinstance(message, pb.ExplainedInvocation):
+        put_into_words(message)
+
+
+def redact_wait(text: str) -> str:
+    """Hide the payloads in the description of something that an invocation waits for."""
+    return _beginning(_WAIT, text)
+
+
+def _beginning(visible: re.Pattern[str] | None, text: str) -> str:
+    match = None if visible is None else visible.match(text)
+    kept = "" if match is None else match[0]
+    return kept if kept == text else kept + HIDDEN
+
+
+def _detail(entry: pb.JournalEntry, text: str) -> str:
+    return _beginning(_DETAILS.get(entry.type, _RESULT if is_notification(entry.type) else None), text)
+
+
+_PARTLY_VISIBLE: Mapping[tuple[str, str], Callable[[Any, Any], str | bytes]] = {
+    ("Invocation", "waiting_for"): lambda _, text: redact_wait(text),
+    ("JournalEntry", "detail"): _detail,
+    ("JournalEntry", "raw"): lambda entry, raw: b"",  # Clients decode it, so it can't hold the marker.
+    ("Schedule", "input"): lambda schedule, value: f'"{HIDDEN}"'.encode(),  # Clients decode it as JSON.
+    ("Trouble", "reason"): lambda trouble, text: text if trouble.kind in _REASONS_WITHOUT_PAYLOADS else HIDDEN,
+}
+"""Functions that take a message and the value of its field, and return the value without payloads."""

@@ -1,0 +1,220 @@
+"""The backup as a whole: the name of its archive, its status across nodes, and flushing it."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from hashlib import sha256
+
+from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.admin.node_methods import (
+    BYTES,
+    NOTHING,
+    TEXT,
+    Handlers,
+    NodeMethod,
+    as_msgpack,
+    as_protobuf,
+)
+from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.core.backup.node_backup import ANSWER_SECONDS_MAX, NodeBackup
+from holdfast_cluster.core.backup.object_store import BackupError
+from holdfast_cluster.core.backup.recorder import NO_LEADER, Answer, Inquiry, Mark, misconfiguration
+from holdfast_cluster.core.routing.admin_error import AdminError, Refused
+from holdfast_cluster.core.routing.router import Router
+from holdfast_log.types import group_name, public_log_group
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import PutDocument
+from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
+from holdfast_proto import admin_pb2 as pb
+
+ARCHIVE_NAME = NodeMethod("ArchiveName", NOTHING, TEXT)
+BACKUP_OF_NODE = NodeMethod("BackupOfNode", NOTHING, as_protobuf(pb.BackupStatus))
+FLUSH_BACKUP_OF_NODE = NodeMethod("FlushBackupOfNode", BYTES, as_protobuf(pb.BackupStatus))
+BACKUP_INQUIRY = NodeMethod("BackupInquiry", as_msgpack(Inquiry), as_msgpack(Answer))
+
+FLUSH_REQUEST_SECONDS_MAX = 3.0
+"""Time after which a request returns incomplete, so that the caller can check its own deadline."""
+
+
+async def ask_archive_name(router: Router) -> str:
+    """Return the name of the cluster's archive, from the leader of partition 0. Raises BackupError."""
+    try:
+        return await ARCHIVE_NAME.at_leader(router, CATALOG_PARTITION, None)
+    except AdminError as error:
+        raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
+
+
+async def ask_other_backups(node: AdminNode, inquiry: Inquiry) -> list[Answer]:
+    """Return the answers of the other nodes to this node's recorder."""
+    responses = await ask_other_nodes(node, BACKUP_INQUIRY, inquiry)
+    answers = [each for each in responses.values() if each is not None]
+    marked = {mark.number for answer in answers for mark in answer.marks}
+    if inquiry.wanted.keys() - marked:
+        for name in (name for name, response in responses.items() if response is None):
+            answers += await _ask_earlier_release(node.others, name)
+    return answers
+
+
+async def _ask_earlier_release(others: NodeRequests | None, name: str) -> list[Answer]:
+    """Make up the answer of a node that knows no inquiries: after a flush, its uploads cover all it acknowledged."""
+    assert others is not None
+    try:
+        async with asyncio.timeout(2 * ANSWER_SECONDS_MAX):
+            flush = await others.call(name, FLUSH_BACKUP_OF_NODE, secrets.token_bytes(16))
+            report = await others.call(name, BACKUP_OF_NODE, None)
+    except (AdminError, TimeoutError):
+        return []
+    flushed = {group.number for group in flush.groups}
+    marks = [
+        Mark(
+            number=group.number,
+            index=group.archived_index,
+            archived_index=group.archived_index,
+            snapshot_ms=group.newest_snapshot_ms,
+            restorable_from_ms=group.restorable_from_ms if group.number in flushed else 0,
+            problem=group.problem,
+        )
+        for group in report.groups
+    ]
+    return [Answer(name, report.url, marks)]
+
+
+class BackupAdmin:
+    """Serves the admin operations on the continuous backup, by combining the reports of all partitions' leaders.
+
+    ``between_nodes`` has the handlers of the internal methods that nodes call on each other for that.
+    """
+
+    def __init__(
+        self,
+        node: AdminNode,
+        backup: NodeBackup | None,
+        public_logs: int,
+    ) -> None:
+        """``backup`` is None if this node has no ``backup.url``."""
+        self.between_nodes: Handlers = {
+            **ARCHIVE_NAME.served_by(self._archive_name),
+            **BACKUP_OF_NODE.served_by(self._status_here),
+            **FLUSH_BACKUP_OF_NODE.served_by(self._flush_here),
+            **BACKUP_INQUIRY.served_by(self._answer_inquiry),
+        }
+        self._node = node
+        self._backup = backup
+        self._groups = [*range(node.router.partitions), *map(public_log_group, range(public_logs))]
+        self._naming = asyncio.Lock()
+
+    async def status(self) -> pb.BackupStatus:
+        """Combine the newest record that any node knows with the reports of all leaders."""
+        by_node = await self._reports()
+        reports = [report for report in by_node.values() if report.enabled]
+        if not reports:
+            return pb.BackupStatus()
+        reported = {group.name: group for report in reports for group in report.groups}
+        groups = [
+            reported.get(name) or pb.BackupGroup(name=name, number=number, problem=NO_LEADER)
+            for number, name in zip(self._groups, map(group_name, self._groups), strict=True)
+        ]
+        newest = max(reports, key=lambda report: (report.restorable_until_ms, report.lag_ms))
+        status = pb.BackupStatus(
+            enabled=True,
+            url=max((report.url for report in reports), key=len),
+            groups=groups,
+            restorable_until_ms=newest.restorable_until_ms,
+            lag_ms=max(newest.lag_ms, *(group.lag_ms for group in groups)),
+            verified_ms=max(report.verified_ms for report in reports),
+            verification_failed_ms=max(report.verification_failed_ms for report in reports),
+        )
+        # The retention may have deleted snapshots since the record was written.
+        oldest_ms = max(group.oldest_snapshot_ms for group in groups)
+        if newest.restorable_from_ms and oldest_ms <= max(newest.restorable_from_ms, newest.restorable_until_ms):
+            status.restorable_from_ms = max(newest.restorable_from_ms, oldest_ms)
+            status.oldest_snapshot_ms = oldest_ms if all(group.oldest_snapshot_ms for group in groups) else 0
+        problems = [
+            misconfiguration({node: report.url for node, report in by_node.items()}),
+            *(f"{group.name}: {group.problem}" for group in groups if group.problem),
+            *(report.problem for report in reports),
+        ]
+        status.problem = next(filter(None, problems), "")
+        return status
+
+    async def flush(self, request_id: str = "") -> pb.FlushBackupResponse:
+        """Wait a few seconds until the archive's record covers all that was acknowledged before this call."""
+        if not (status := await self.status()).enabled:
+            raise Refused("this cluster has no backup: set backup.url on every node")
+        if self._backup is None:
+            raise Refused(status.problem)
+        flush_id = sha256(request_id.encode()).digest() if request_id else secrets.token_bytes(16)
+        try:
+            async with asyncio.timeout(FLUSH_REQUEST_SECONDS_MAX):
+                await self._backup.recorder.flush(flush_id)
+        except TimeoutError:
+            return pb.FlushBackupResponse(complete=False, status=await self.status())
+        return pb.FlushBackupResponse(complete=True, status=await self.status())
+
+    async def _reports(self) -> dict[str, pb.BackupStatus]:
+        own, others = await asyncio.gather(self._status_here(None), ask_other_nodes(self._node, BACKUP_OF_NODE, None))
+        return {self._node.name: own} | {node: answer for node, answer in others.items() if answer is not None}
+
+    # ------------------------------------------------------------ requests of other nodes
+
+    async def _archive_name(self, _: None) -> str:
+        """On the leader of partition 0, return the archive's name, choosing it the first time. Raises AdminError.
+
+        The name is part of the replicated state. So a cluster that was founded again or restored has another archive,
+        even with the same settings.
+        """
+        async with self._naming:
+            processor = self._node.processors[CATALOG_PARTITION]
+            name = processor.storage.get(t.DOCUMENTS, b"", ARCHIVE_DOCUMENT.encode())
+            if name is None:
+                founded = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+                name = f"{self._node.cluster}-{founded}-{secrets.token_hex(4)}".encode()
+                await submit_command(processor, lambda number: PutDocument(ARCHIVE_DOCUMENT, name, number))
+            return name.decode()
+
+    async def _status_here(self, _: None) -> pb.BackupStatus:
+        if self._backup is None:
+            return pb.BackupStatus()
+        recorder = self._backup.recorder
+        recorder.look_for_verifications()
+        recorded = {} if recorder.record is None else recorder.record.groups
+        groups = [
+            pb.BackupGroup(
+                name=group_name(number),
+                number=number,
+                node=self._node.name,
+                archived_index=archiver.archived_index,
+                committed_index=archiver.committed_index,
+                recorded_index=recorded[number].index if number in recorded else 0,
+                lag_ms=archiver.lag_ms,
+                restorable_from_ms=archiver.restorable_from_ms,
+                oldest_snapshot_ms=archiver.snapshots[0].time_ms if archiver.snapshots else 0,
+                newest_snapshot_ms=archiver.snapshots[-1].time_ms if archiver.snapshots else 0,
+                problem=archiver.problem,
+            )
+            for number, archiver in self._backup.archivers.items()
+        ]
+        return pb.BackupStatus(
+            enabled=True,
+            url=self._backup.url,
+            groups=groups,
+            restorable_from_ms=0 if recorder.record is None else recorder.record.restorable_from_ms,
+            restorable_until_ms=0 if recorder.record is None else recorder.record.time_ms,
+            lag_ms=recorder.lag_ms,
+            verified_ms=recorder.verified_ms,
+            verification_failed_ms=recorder.verification_failed_ms,
+            problem=recorder.problem,
+        )
+
+    async def _answer_inquiry(self, inquiry: Inquiry) -> Answer:
+        if self._backup is None:
+            return Answer(self._node.name, url="")
+        return await self._backup.answer(inquiry)
+
+    async def _flush_here(self, flush_id: bytes) -> pb.BackupStatus:
+        """Return a status that lists only the groups that were flushed. A node of an earlier release asks for it."""
+        flushed = [] if self._backup is None else await self._backup.flush(ANSWER_SECONDS_MAX, flush_id)
+        return pb.BackupStatus(groups=[pb.BackupGroup(number=number) for number in flushed])

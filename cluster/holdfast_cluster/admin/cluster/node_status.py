@@ -1,0 +1,46 @@
+"""The status of a node's own partitions, and of a whole server with several processes."""
+
+from __future__ import annotations
+
+from holdfast_cluster.admin.cluster.membership import count_running
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
+from holdfast_log.types import server_of
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.version import VERSION
+
+STATUS_OF_NODE = NodeMethod("StatusOfNode", NOTHING, as_protobuf(pb.StatusResponse))
+"""The internal method that returns `local_status`."""
+
+
+def local_status(node: AdminNode) -> pb.StatusResponse:
+    return pb.StatusResponse(
+        version=VERSION,
+        node=node.name,
+        cluster=node.cluster,
+        partitions=[_partition_status(node, number, found) for number, found in sorted(node.processors.items())],
+        started_at_ms=node.started_at_ms,
+    )
+
+
+async def add_other_processes(status: pb.StatusResponse, node: AdminNode) -> None:
+    """Extend a process's status to its server, because a client can't choose which process it reaches."""
+    status.node = server_of(node.name)
+    responses = await ask_other_nodes(node, STATUS_OF_NODE, None, server=status.node)
+    for response in filter(None, responses.values()):
+        status.partitions.extend(response.partitions)
+    status.partitions.sort(key=lambda each: each.partition)
+
+
+def _partition_status(node: AdminNode, number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
+    return pb.PartitionStatus(
+        partition=number,
+        leader=processor.is_leading,
+        term=processor.term,
+        last_index=processor.log.last_index,
+        commit_index=processor.log.commit_index,
+        applied_index=processor.applied_index,
+        durable_index=processor.durable_index,
+        running_invocations=count_running(processor, node.invokers.get(number)),
+    )

@@ -1,0 +1,142 @@
+"""Lists the workers of the whole cluster, and finds the invocations whose version has no worker left.
+
+Workers are not stored anywhere: each node reports its own sessions, and the reports are merged by the worker's name.
+
+All workers of one version are one deployment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from holdfast_cluster.admin.deployments.queues import local_queues, merged_queues
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.view import deployment_message
+from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
+from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
+from holdfast_cluster.core.routing.admin_error import AdminError
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.in_use import is_replaced
+from holdfast_partition_processor.model.command import Deployment, OperatorChoice
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.text import one_line
+from holdfast_proto.workers import version_at
+
+WORKERS_OF_NODE = NodeMethod("WorkersOfNode", NOTHING, as_protobuf(pb.ListWorkersResponse))
+"""The internal method that returns a node's `local_workers`."""
+COUNT_SECONDS_MAX = 3.0
+SDK_CHARACTERS_MAX = 200
+
+
+def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
+    """Return this node's workers and queues. Of each version, only the name and the workers are set."""
+    response = pb.ListWorkersResponse(queues=local_queues(node))
+    for pool in node.sessions.worker_pools.values():
+        response.versions.add(version=pool.version).workers.extend(
+            pb.Worker(
+                name=session.name,
+                sdk=one_line(session.mux.peer_name, SDK_CHARACTERS_MAX),
+                connected_at_ms=session.connected_at_ms,
+                attempts=len(session.mux.streams),
+                draining=session.mux.peer_is_draining,
+                stalled=session.is_stalled,
+                capacity=None if session.mux.peer_capacity is None else session.mux.peer_capacity.total,
+                free_capacity=None if session.mux.peer_capacity is None else session.mux.peer_capacity.free,
+                nodes=[node.name],
+                relayed_nodes=[node.name] if session.relay else [],
+            )
+            for session in {each.name: each for each in pool.sessions if each.mux.ready}.values()  # Each one's newest.
+        )
+    return response
+
+
+async def list_workers(node: AdminNode) -> pb.ListWorkersResponse:
+    """Return all registered versions, oldest first, each with its connected workers, and the queues."""
+    answers = await ask_other_nodes(node, WORKERS_OF_NODE, None)
+    reports = [answer for answer in answers.values() if answer is not None]
+    reports.append(local_workers(node))
+    reported = [version for report in reports for version in report.versions]
+    response = pb.ListWorkersResponse(silent_nodes=sorted(name for name, answer in answers.items() if answer is None))
+    response.queues.extend(merged_queues(queue for report in reports for queue in report.queues))
+    for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
+        if (version := version_at(deployment.address)) is not None:
+            workers = _merged(worker for each in reported if each.version == version for worker in each.workers)
+            response.versions.append(_version_message(node.catalog, deployment, version, workers))
+    return response
+
+
+def _version_message(
+    catalog: Catalog, deployment: Deployment, version: str, workers: list[pb.Worker]
+) -> pb.WorkerVersion:
+    uses, own = [catalog.uses[service.name] for service in deployment.services], deployment.id
+    if any(use.ramp is not None and use.ramp.deployment.id == own for use in uses):
+        state = "ramp"
+    elif any(use.in_use.deployment.id == own for use in uses) and not is_replaced(deployment, catalog.uses):
+        state = "in use"
+    else:
+        state = "vacant" if deployment.has_lost_workers else "standby"
+    return pb.WorkerVersion(
+        version=version,
+        deployment=deployment_message(catalog, deployment),
+        workers=workers,
+        state=state,
+        share=0 if state == "vacant" else min(filter(None, (use.share_of(own) for use in uses)), default=0),
+        ramp=deployment.use.share,
+        rolled_back_to=deployment.use.choice is OperatorChoice.ROLLBACK,
+        vacant_since_ms=deployment.use.vacant_since_ms,
+    )
+
+
+def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
+    workers: dict[str, pb.Worker] = {}
+    for session in sorted(sessions, key=lambda each: (each.name, each.nodes[0])):
+        worker = workers.setdefault(session.name, session)
+        if worker is not session:
+            worker.connected_at_ms = min(worker.connected_at_ms, session.connected_at_ms)
+            worker.attempts += session.attempts
+            worker.draining |= session.draining
+            worker.stalled |= session.stalled
+            if session.capacity > worker.capacity:  # An older node receives no reports.
+                worker.capacity, worker.free_capacity = session.capacity, session.free_capacity
+            worker.nodes.extend(session.nodes)
+            worker.relayed_nodes.extend(session.relayed_nodes)
+    return list(workers.values())
+
+
+async def with_workerless_invocations(
+    node: AdminNode, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
+) -> list[pb.Trouble]:
+    """Return ``troubles``, completed with all unfinished invocations of the versions that have no worker.
+
+    Nodes notice by themselves only the invocations that are trying to run. Finding the suspended ones takes a scan.
+    """
+    found = list(troubles)
+    if not any(version_at(each.address) for each in node.catalog.deployments.values()):
+        return found
+    versions = (await list_workers(node)).versions
+    vacant = [each.deployment for each in versions if not each.workers]
+    if not vacant:
+        return found
+    try:
+        async with asyncio.timeout(COUNT_SECONDS_MAX):
+            counts = await deployments.count([deployments.deployment(each.id) for each in vacant])
+    except (AdminError, TimeoutError):
+        return found  # A status must be available without leaders, whose absence it reports as a finding.
+    for deployment, count in zip(vacant, counts, strict=True):
+        own = [each for each in found if each.deployment_id == deployment.id]
+        known = next((each for each in own if each.kind == pb.Trouble.UNREACHABLE), None)
+        if known is not None:
+            known.invocations = max(known.invocations, count)
+        elif count > sum(each.invocations for each in own):  # Those that are stranded have their own report.
+            found.append(
+                pb.Trouble(
+                    kind=pb.Trouble.UNREACHABLE,
+                    address=deployment.address,
+                    deployment_id=deployment.id,
+                    invocations=count,
+                    reason="no worker of this version is connected",
+                    is_latest=any(service.latest for service in deployment.services),
+                )
+            )
+    return found

@@ -1,0 +1,128 @@
+"""Finds and deletes the rows of a key: its state, its invocations, and the calls that they have made.
+
+No index leads from a key or a caller to its invocations, as every call would pay for it. So each level of calls takes
+a scan of all partitions. The deepest level is purged first, so that a request that is repeated finds what is left.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from holdfast_cluster.admin.erasure.steps import DeleteState, Found, Purge, Search, run_step
+from holdfast_cluster.core.routing.admin_error import Refused
+from holdfast_cluster.core.routing.router import Router
+from holdfast_partition_processor.model.ids import partition_key_of, partition_of
+from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.namespaces import local_name, namespace_of
+
+INVOCATIONS_MAX = 200_000
+"""Their descriptions are held in memory, and a search carries the ids of one level."""
+PURGED_AT_ONCE = 100
+NAMED_MAX = 5
+
+
+@dataclass
+class Extent:
+    """What belongs to a key."""
+
+    service: str
+    key: str
+    has_state: bool = False
+    levels: list[list[Found]] = field(default_factory=list)
+    """The key's invocations with their calls, then the calls of those, and so on."""
+    outside: list[Found] = field(default_factory=list)
+    """Their callers, and their calls to other namespaces."""
+    schedules: set[str] = field(default_factory=set)
+
+    @property
+    def invocations(self) -> list[Found]:
+        return [each for level in self.levels for each in level]
+
+    def is_own(self, found: Found) -> bool:
+        return (found.target.service, found.target.key) == (self.service, self.key)
+
+    def not_erased(self) -> list[str]:
+        """Describe where else values may have gone."""
+        places = [
+            f"the journal of the caller {encode_invocation_id(each.id)}"
+            if namespace_of(each.target.service) == namespace_of(self.service)
+            else f"{encode_invocation_id(each.id)} in another namespace"
+            for each in self.outside
+        ]
+        for each in self.invocations:
+            if each.target.key is not None and not self.is_own(each):
+                places.append(f"the key {local_name(each.target.service)}/{each.target.key}, which was called")
+            if each.has_sent_values:
+                places.append(f"events and signals from {local_name(each.target.service)}/{each.target.handler}")
+        return list(dict.fromkeys(places))
+
+    def check_idle(self) -> None:
+        """Raise Refused if something still works with the key's values, or would bring them back."""
+        if unfinished := [encode_invocation_id(each.id) for each in self.invocations if not each.is_completed]:
+            raise Refused(
+                f"nothing was erased, because {len(unfinished):,} of the key's invocations and their calls did not end "
+                f"yet; wait for them, or cancel them: {', '.join(unfinished[:NAMED_MAX])}"
+            )
+        if self.schedules:
+            names = ", ".join(sorted(map(local_name, self.schedules))[:NAMED_MAX])
+            raise Refused(f"nothing was erased, because schedules call the key; delete them first: {names}")
+
+
+async def find_extent(router: Router, service: str, key: str) -> Extent:
+    """Raises AdminError."""
+    extent, search = Extent(service, key), Search(service, key)
+    seen: set[bytes] = set()
+    while new := [each for each in await _search(router, search, extent) if each.id not in seen]:
+        seen.update(each.id for each in new)
+        _check_count(len(seen))
+        level: list[Found] = []
+        for each in new:
+            (level if namespace_of(each.target.service) == namespace_of(service) else extent.outside).append(each)
+        extent.levels.append(level)
+        batches = frozenset(each.batch for each in level if each.batch)
+        search = Search(service, key, parents=frozenset(each.id for each in level), ids=batches)
+    if callers := frozenset(each.caller for each in extent.invocations if each.caller and extent.is_own(each)) - seen:
+        found = await _search(router, Search(service, key, ids=callers), extent)
+        extent.outside += [each for each in found if each.id in callers]
+    return extent
+
+
+async def _search(router: Router, search: Search, extent: Extent) -> list[Found]:
+    """Return the invocations that all partitions find, and note the state and the schedules in ``extent``."""
+    found: list[Found] = []
+    for partition in range(router.partitions):
+        start: bytes | None = b""
+        while start is not None:
+            page = await run_step(router, partition, replace(search, start=start))
+            found += page.found
+            _check_count(len(found))
+            extent.has_state |= page.has_state
+            extent.schedules.update(page.schedules)
+            start = page.next or None
+    return found
+
+
+def _check_count(invocations: int) -> None:
+    if invocations > INVOCATIONS_MAX:
+        raise Refused(f"the key has over {INVOCATIONS_MAX:,} invocations and calls; erase it when some have expired")
+
+
+async def delete(router: Router, extent: Extent) -> None:
+    """Delete what was found, and check that nothing was added meanwhile. Raises AdminError."""
+    in_use = Refused(
+        "the key was used during its erasure, and is only partly erased; stop its callers, and repeat this"
+    )
+    for level in reversed(extent.levels):
+        for partition in range(router.partitions):
+            ids = [each.id for each in level if router.partition_of(each.id) == partition]
+            for start in range(0, len(ids), PURGED_AT_ONCE):
+                if (await run_step(router, partition, Purge(ids[start : start + PURGED_AT_ONCE]))).is_busy:
+                    raise in_use
+    owner = partition_of(partition_key_of(extent.service, extent.key), router.partitions)
+    if (await run_step(router, owner, DeleteState(extent.service, extent.key))).is_busy:
+        raise in_use
+    left = await find_extent(router, extent.service, extent.key)
+    if left.levels or left.has_state:
+        raise in_use

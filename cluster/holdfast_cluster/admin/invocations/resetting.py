@@ -1,0 +1,105 @@
+"""Serves ResetInvocation: plans the reset on the leader in order to describe it, and submits it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+
+from msgspec.structs import replace
+
+from holdfast_cluster.admin.invocations.steering import (
+    KEEP,
+    LATEST,
+    TOO_EARLY,
+    deployment_for,
+    refusal_of,
+    steer,
+)
+from holdfast_cluster.core.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.reset.plan import ResetPlan, ResetRefused, plan_reset
+from holdfast_partition_processor.machine.reset.recorded_run import listed
+from holdfast_partition_processor.machine.reset.reset import repeated_reset
+from holdfast_partition_processor.model.action import Reply
+from holdfast_partition_processor.model.command import HandlerType, ResetInvocation
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.framing import MessageType
+from holdfast_proto.identifiers import encode_invocation_id
+
+STEP_CHARACTERS_MAX = 1_000
+STEPS_LISTED_MAX = 100
+_KEY_BYTES = 12
+
+
+async def reset(
+    partition: PartitionProcessor, catalog: Catalog, row: Invocation, request: pb.ResetInvocationRequest
+) -> pb.ResetInvocationResponse:
+    """Raises AdminError."""
+    response = pb.ResetInvocationResponse(invocation_id=encode_invocation_id(row.id))
+    if (earlier := repeated_reset(row, _digest(request.idempotency_key))) is not None:
+        response.earlier_run_id, response.from_entry = encode_invocation_id(earlier.earlier_run), earlier.entry
+        return response
+    command, now_ms = reset_command(catalog, row, request), partition.clock_ms()
+    try:
+        plan = plan_reset(partition.storage, row, command.from_step, now_ms)
+        plan.check(request.force)
+    except ResetRefused as refused:
+        raise refusal_of(Reply(0, refused.outcome, refused.detail), request.id, TOO_EARLY) from None
+    if not request.dry_run:
+        await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
+        response.earlier_run_id = encode_invocation_id(earlier_runs.id_of(row))
+    repeated = [each.name for each in plan.repeated_steps[:STEPS_LISTED_MAX]]
+    response.from_entry, response.from_step = plan.cut, repeated[0] if repeated else ""
+    response.kept.extend(each.name for each in plan.kept_steps[-STEPS_LISTED_MAX:])
+    response.repeated_steps.extend(repeated)
+    response.deployment_id, response.new_references = command.deployment, plan.renews
+    response.warnings.extend((*plan.doubts, *_notes(plan, now_ms)))
+    return response
+
+
+def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocationRequest) -> ResetInvocation:
+    """Raises Refused and InvalidRequest."""
+    check_step(request.from_step)
+    deployment = deployment_for(
+        catalog, row, request.deployment or LATEST, frozenset({Status.COMPLETED, Status.PAUSED})
+    )
+    key = _digest(request.idempotency_key)
+    return ResetInvocation(row.id, row.incarnation, request.from_step.strip(), deployment, request.force, key)
+
+
+def restart_as_reset(row: Invocation, keep_through: int, deployment: str) -> pb.ResetInvocationRequest | None:
+    """Return the reset that stands for this restart, if it is that of a workflow's run, which can't have a new id."""
+    if not keep_through or row.target.type is not HandlerType.WORKFLOW_RUN or row.status is not Status.COMPLETED:
+        return None
+    text = encode_invocation_id(row.id)
+    return pb.ResetInvocationRequest(id=text, from_step=str(keep_through + 1), deployment=deployment or KEEP)
+
+
+def check_step(from_step: str) -> None:
+    """Raises InvalidRequest."""
+    if len(from_step) > STEP_CHARACTERS_MAX or from_step.isspace():
+        raise InvalidRequest(f"from_step must be a name of at most {STEP_CHARACTERS_MAX:,} characters, or a number")
+
+
+def _digest(key: str) -> bytes:
+    return blake2b(key.encode(), digest_size=_KEY_BYTES).digest() if key else b""
+
+
+def _notes(plan: ResetPlan, now_ms: int) -> Iterator[str]:
+    """Yield what may surprise an operator about a reset that is safe."""
+    run, row = plan.run, plan.run.row
+    due = [
+        each
+        for each in run.commands
+        if each.code == MessageType.SLEEP
+        and each.index < plan.cut
+        and each.frame.appended_ms < each.message.wake_up_time <= now_ms
+        and ((result := run.result_of(each)) is None or result.index >= plan.cut or not plan.repeated_steps)
+    ]
+    if due:
+        yield f"the timer of {listed(due)} is kept and has run out; to start it again, reset from its entry"
+    if not plan.repeated_steps and plan.cut == row.output_index and run.cancellation is None:
+        yield "no step runs again, so the handler ends as before unless its code has changed"

@@ -1,0 +1,272 @@
+"""The admin operations on jobs. `AdminServicer` inherits them.
+
+A job is created by a single command in partition 0. Before that, the node that received the request reads each
+partition's clock, which fixes the invocations that the job may ever touch, and runs the filter if it needs SQL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import secrets
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from holdfast_cluster.admin.access.restrictions import RestrictedCall
+from holdfast_cluster.admin.invocations.listing import Position, page_size
+from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
+from holdfast_cluster.admin.jobs.messages import (
+    check_request,
+    filter_of,
+    has_listed_ids,
+    item_message,
+    job_message,
+)
+from holdfast_cluster.admin.jobs.parts import JobParts, ReadClock, ReadItems
+from holdfast_cluster.admin.jobs.store import JobStore, unknown_job
+from holdfast_cluster.admin.jobs.supervisor import JobSupervisor
+from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
+from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_protobuf
+from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.operations import catalog_partition, operation
+from holdfast_cluster.core.routing.admin_error import (
+    AdminError,
+    InvalidRequest,
+    NotFound,
+    NotUpgraded,
+    Unavailable,
+)
+from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.namespaces import qualify
+from holdfast_proto.workers import covers
+
+IDS_PER_ITERATION = 250
+"""Ids that are decoded before yielding to the event loop."""
+IDS_PER_QUERY = 1_000
+STEPS_PER_PAGE_MAX = 100
+"""Limit on the work for one page of items. With a filter, a page may be short and still have a successor."""
+REST_SECONDS = 0.002
+"""Pause between two portions of a long request, which lets calls pass."""
+
+RunQuery = Callable[[str, Caller], Awaitable[pb.QueryResponse]]
+
+
+class _Create(msgspec.Struct, frozen=True, tag=True):
+    job: Job
+    ids: bytes
+    by_administrator: bool = False
+
+
+class _Cancel(msgspec.Struct, frozen=True, tag=True):
+    id: str
+    caller: str
+
+
+def _is_visible(job: pb.Job, caller: Caller) -> bool:
+    """Return whether the job is in the caller's namespace, and the token covers all services that it may touch."""
+    if job.deleted_namespace:
+        return caller.reaches_cluster
+    if job.namespace != caller.namespace:
+        return False
+    services = [job.filter.service] if job.filter.service else job.services
+    return caller.services is None or (bool(services) and all(covers(caller.services, each) for each in services))
+
+
+async def _own_selection(call: RestrictedCall, request: pb.CreateJobRequest) -> Any:
+    """Refuse a filter that names another service. The job stores the caller's services, and stays within them."""
+    if request.filter.service:  # A filter keeps its local names, as its SQL conditions do.
+        call.check(qualify(call.caller.namespace, request.filter.service))
+    return await call.run(request)
+
+
+async def _own_job(call: RestrictedCall, request: pb.JobRequest | pb.ListJobItemsRequest) -> Any:
+    if not _is_visible(await call.look_up("GetJob", pb.JobRequest(id=request.id)), call.caller):
+        raise unknown_job(request.id)
+    return await call.run(request)
+
+
+async def _own_jobs(call: RestrictedCall, request: pb.ListJobsRequest) -> pb.ListJobsResponse:
+    visible = [job for job in (await call.run(pb.ListJobsRequest())).jobs if _is_visible(job, call.caller)]
+    return pb.ListJobsResponse(jobs=visible[: request.limit or None])
+
+
+CHANGE_JOB = NodeMethod(
+    "ChangeJob",
+    Encoding[_Create | _Cancel](msgspec.msgpack.encode, msgspec.msgpack.Decoder(_Create | _Cancel).decode),
+    as_protobuf(pb.Job),
+)
+"""The method with which a node creates or cancels a job on the leader of partition 0."""
+
+
+class JobRpcs:
+    def __init__(
+        self, node: AdminNode, parts: JobParts, run_query: RunQuery, clock_ms: Callable[[], int], retention_ms: int
+    ) -> None:
+        self._job_node = node
+        self._job_parts = parts
+        self._job_query = run_query
+        self._job_clock_ms = clock_ms
+        self._job_store = JobStore(node, on_created=lambda: self.jobs.wake())
+        self.jobs: JobSupervisor = JobSupervisor(node, self._job_store, parts, retention_ms)
+
+    @operation(Permission.READ, restriction=_own_selection, rest="POST /jobs/preview")
+    async def PreviewJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.JobPreview:
+        """Count the invocations that a job would select."""
+        now_ms = self._job_clock_ms()
+        check_request(request, now_ms)
+        await _decode_ids(request.ids)
+        selection, ids = filter_of(request, now_ms), list(dict.fromkeys(request.ids))
+        before_ms = now_ms + 1 if selection.created_before_ms is None else min(now_ms + 1, selection.created_before_ms)
+        counts: Counter[tuple[str, str, str]] = Counter()
+        for start in range(0, len(ids) or 1, IDS_PER_QUERY):
+            some = replace(selection, ids=tuple(ids[start : start + IDS_PER_QUERY]), created_before_ms=before_ms)
+            columns = "target_service_name, target_handler_name, pinned_deployment_id, count(*)"
+            for service, handler, deployment, count in await self._select(columns, some, caller, " GROUP BY 1, 2, 3"):
+                counts[service, handler, deployment or ""] += count
+        groups = [
+            pb.JobPreview.Group(service=service, handler=handler, deployment_id=deployment, count=count)
+            for (service, handler, deployment), count in counts.most_common()
+        ]
+        return pb.JobPreview(count=counts.total(), groups=groups, created_before_ms=max(1, before_ms))
+
+    @operation(Permission.OPERATE, restriction=_own_selection, rest="POST /jobs")
+    async def CreateJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.Job:
+        """Start a job that applies an action to many invocations."""
+        check_request(request, self._job_clock_ms())
+        if caller.namespace and caller.namespace not in self._job_node.catalog.namespace_names:
+            raise NotFound(f"nothing is registered in the namespace {caller.namespace!r}")
+        cutoffs_ms = await self._read_clocks(request)
+        created_ms, named = cutoffs_ms[CATALOG_PARTITION], list(request.ids)
+        if not named and has_listed_ids(request):
+            named = [row[0] for row in await self._select("id", filter_of(request, created_ms), caller)]
+        stored = pb.CreateJobRequest()
+        stored.CopyFrom(request)
+        stored.ClearField("ids")
+        key = request.idempotency_key or secrets.token_hex(16)
+        job = Job(
+            id="job_"
+            + hashlib.sha256(json.dumps([caller.name, qualify(caller.namespace, key)]).encode()).hexdigest()[:20],
+            request=stored.SerializeToString(),
+            fingerprint=hashlib.sha256(request.SerializeToString(deterministic=True)).digest(),
+            creator=caller.name,
+            services=caller.services,
+            namespace=caller.namespace,
+            created_ms=created_ms,
+            cutoffs_ms=(NO_CUTOFF_MS,) * len(cutoffs_ms) if request.repeat else cutoffs_ms,
+        )
+        return await self._create_job(job, await _decode_ids(named), caller)
+
+    @operation(Permission.READ, restriction=_own_jobs, leader_of=catalog_partition, rest="GET /jobs")
+    async def ListJobs(self, request: pb.ListJobsRequest) -> pb.ListJobsResponse:
+        """List the jobs, the newest first."""
+        return pb.ListJobsResponse(jobs=map(job_message, self._job_store.newest_first()[: request.limit or None]))
+
+    @operation(Permission.READ, restriction=_own_job, leader_of=catalog_partition, rest="GET /jobs/{id}")
+    async def GetJob(self, request: pb.JobRequest) -> pb.Job:
+        """Return a job with its progress."""
+        return job_message(self._job_store.get(request.id))
+
+    @operation(Permission.OPERATE, restriction=_own_job, rest="POST /jobs/{id}/cancel")
+    async def CancelJob(self, request: pb.JobRequest, caller: Caller) -> pb.Job:
+        """Stop a job. What it has done is not undone."""
+        return await self._change_job(_Cancel(request.id, caller.name))
+
+    @operation(Permission.READ, restriction=_own_job, rest="GET /jobs/{id}/items")
+    async def ListJobItems(self, request: pb.ListJobItemsRequest) -> pb.ListJobItemsResponse:
+        """List a job's invocations, each with the result of the action."""
+        size, router = page_size(request.page_size), self._job_node.router
+        position = Position.of_token(request.page_token) if request.page_token else Position()
+        if router.alone:
+            self._job_store.get(request.id)
+        else:
+            await at_leader(
+                router,
+                CATALOG_PARTITION,
+                "GetJob",
+                pb.JobRequest(id=request.id).SerializeToString(),
+                waits_for_majority=False,
+            )
+        response = pb.ListJobItemsResponse()
+        for _ in range(STEPS_PER_PAGE_MAX):
+            if position.partition >= router.partitions or len(response.items) == size:
+                break
+            step = ReadItems(request.id, position.sub, request.result, size - len(response.items))
+            read = await self._job_parts.step(position.partition, step)
+            response.items.extend(item_message(*each) for each in read.items)
+            position = Position(position.partition + (read.next is None), read.next or b"")
+            await asyncio.sleep(REST_SECONDS)
+        response.next_page_token = position.token() if position.partition < router.partitions else ""
+        return response
+
+    async def _read_clocks(self, request: pb.CreateJobRequest) -> tuple[int, ...]:
+        """Return the time of each partition. Raises NotUpgraded during a rolling upgrade, and Unavailable."""
+        steps = [self._job_parts.step(each, ReadClock()) for each in range(self._job_node.router.partitions)]
+        times = []
+        for partition, answer in enumerate(await asyncio.gather(*steps, return_exceptions=True)):
+            if isinstance(answer, AdminError):
+                if isinstance(answer, EarlierRelease) or answer.status is NotUpgraded.status:
+                    raise NotUpgraded(answer.message)
+                raise _unselectable(partition, answer.message)
+            if isinstance(answer, BaseException):
+                raise answer
+            if request.action == pb.Job.RESET and not answer.knows_resets:
+                raise NotUpgraded("a reset needs every node of the cluster on the current release")
+            if request.repeat and not answer.knows_repeats:
+                raise NotUpgraded("a job that repeats needs every node of the cluster on the current release")
+            times.append(answer.time_ms)
+        return tuple(times)
+
+    async def _select(self, columns: str, selection: InvocationFilter, caller: Caller, rest: str = "") -> list[Any]:
+        """Query the matching invocations that the caller may see. Raises AdminError, also if a partition is missing."""
+        response = await self._job_query(
+            f"SELECT {columns} FROM sys_invocation{selection.where_clause()}{rest}", caller
+        )
+        if response.missing:
+            raise _unselectable(response.missing[0].partition, response.missing[0].reason)
+        return msgspec.json.decode(response.rows, type=list[Any])
+
+    async def _create_job(self, job: Job, ids: bytes, caller: Caller) -> pb.Job:
+        # Without tokens everybody would be an administrator, and no quota would apply.
+        is_administrator = caller.name != ANONYMOUS and caller.reaches_cluster and caller.namespaces is None
+        return await self._change_job(_Create(job, ids, is_administrator))
+
+    async def _change_job(self, change: _Create | _Cancel) -> pb.Job:
+        router = self._job_node.router
+        if router.alone:
+            return await self.serve_job_change(change)
+        return await CHANGE_JOB.at_leader(router, CATALOG_PARTITION, change)
+
+    async def serve_job_change(self, change: _Create | _Cancel) -> pb.Job:
+        """Handle CHANGE_JOB. Raises AdminError."""
+        if isinstance(change, _Create):
+            job = await self._job_store.create(change.job, change.ids, change.by_administrator)
+        else:
+            job = await self._job_store.cancel(change.id, change.caller)
+        return job_message(job)
+
+
+def _unselectable(partition: int, reason: str) -> Unavailable:
+    return Unavailable(f"the invocations of partition {partition} can't be selected: {reason}; {NOTHING_CHANGED}")
+
+
+async def _decode_ids(ids: Sequence[str]) -> bytes:
+    """Return the ids as 24 bytes each. Raises InvalidRequest."""
+    decoded: list[bytes] = []
+    for start in range(0, len(ids), IDS_PER_ITERATION):
+        try:
+            decoded += map(decode_invocation_id, ids[start : start + IDS_PER_ITERATION])
+        except MalformedIdentifier as error:
+            raise InvalidRequest(f"ids: {error}") from None
+        await asyncio.sleep(REST_SECONDS)
+    return b"".join(decoded)

@@ -1,0 +1,762 @@
+"""The operations of the Admin service: each is declared here, and delegates to the component that does the work.
+
+gRPC and REST both run an operation through `AdminServicer.execute`, which forwards it to a leader if necessary and
+writes its audit entry. An AdminError becomes a gRPC status. Any other exception is a bug: it is logged with its
+traceback, and the caller receives INTERNAL without details.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from holdfast_cluster.admin import sole_namespace
+from holdfast_cluster.admin.access import namespace_rules, restrictions
+from holdfast_cluster.admin.access.enforcement import run_restricted
+from holdfast_cluster.admin.access.redaction import redact
+from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.audit_listing import AuditRpcs
+from holdfast_cluster.admin.audit_services import FIND_SERVICES, ServiceFinder
+from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
+from holdfast_cluster.admin.cluster.findings import (
+    backup_findings,
+    trouble_findings,
+    unresponsive_findings,
+)
+from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE, ClusterHistory, cluster_history
+from holdfast_cluster.admin.cluster.membership import (
+    TROUBLES_OF_NODE,
+    ClusterAdmin,
+    cluster_troubles,
+    local_troubles,
+)
+from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE, add_other_processes, local_status
+from holdfast_cluster.admin.cluster.pause import (
+    PAUSE_PARTITION,
+    RESUME_PARTITION,
+    set_cluster_paused,
+    set_partition_paused,
+)
+from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, answer_count
+from holdfast_cluster.admin.deployments.rpcs import DeploymentRpcs
+from holdfast_cluster.admin.deployments.view import (
+    service_message,
+)
+from holdfast_cluster.admin.deployments.workers import (
+    WORKERS_OF_NODE,
+    list_workers,
+    with_workerless_invocations,
+)
+from holdfast_cluster.admin.erasure.rpcs import ErasureRpcs
+from holdfast_cluster.admin.erasure.tracker import ErasureTracker
+from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
+from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
+from holdfast_cluster.admin.invocations.steering import (
+    COMMANDS,
+    decode_id,
+    restart,
+    resume,
+    steer,
+    steer_batch,
+    steer_many,
+    unknown_invocation,
+)
+from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_detail
+from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
+from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB
+from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
+from holdfast_cluster.admin.limits import pause_service, resume_service, set_limit
+from holdfast_cluster.admin.namespaces.rpcs import NamespaceRpcs
+from holdfast_cluster.admin.namespaces.steps import NAMESPACE_STEP, NamespaceSteps
+from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_protobuf
+from holdfast_cluster.admin.node_requests import check_started
+from holdfast_cluster.admin.operations import (
+    Audit,
+    Operation,
+    RequestT,
+    ResponseT,
+    catalog_partition,
+    operation,
+    operations_of,
+)
+from holdfast_cluster.admin.schedules.management import ScheduleAdmin
+from holdfast_cluster.admin.served_node import ServedNode
+from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
+from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.registry import SourceRegistry
+from holdfast_cluster.admin.state import StateAdmin
+from holdfast_cluster.admin.waits.blockages import BlockageWatch
+from holdfast_cluster.admin.waits.inquiry import ASK_ABOUT_WAITS, EXPLAIN, serve_question
+from holdfast_cluster.admin.waits.rpcs import WaitRpcs
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.ingress.id_generator import IdGenerator
+from holdfast_cluster.core.metrics.attention import BLOCKAGES
+from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
+from holdfast_cluster.core.routing.local_leader import STREAM_PAGE_BYTES
+from holdfast_cluster.core.security.caller import ANYONE, Caller
+from holdfast_cluster.core.security.denials import Denial
+from holdfast_cluster.core.security.guards import grpc_caller
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_log.runtime.wall_clock import wall_clock_ms
+from holdfast_log.types import LogError
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.machine.invocation.queries import read_stream
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.tables import Storage
+from holdfast_partition_processor.tables.view import read_in_thread
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
+from holdfast_proto.namespaces import NAMESPACE_HEADER
+
+logger = logging.getLogger(__name__)
+
+STEER_BATCH = NodeMethod(
+    "SteerTogether", as_protobuf(pb.SteerInvocationsRequest), as_protobuf(pb.SteerInvocationsResponse)
+)
+REMOTE_CHANGE_SECONDS = 3.0
+"""How often the change mark advances on a node that does not host every partition."""
+
+READ, OPERATE, ADMINISTER = Permission.READ, Permission.OPERATE, Permission.ADMINISTER
+
+
+def _partition_of_invocation(self: AdminServicer, request: pb.InvocationRequest) -> int:
+    return self._node.router.partition_of(decode_id(request.id))
+
+
+def _partition_of_key(self: AdminServicer, request: pb.EditStateRequest | pb.ReadListRequest) -> int:
+    return self._state.partition_of(request.service, request.key)
+
+
+def _partition_of_schedule(
+    self: AdminServicer, request: pb.ScheduleRequest | pb.GetScheduleRequest | pb.RunScheduleRequest
+) -> int:
+    return self._schedules.partition_of(request.name)
+
+
+def _named_partition(
+    self: AdminServicer,
+    request: pb.PartitionRequest | pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.VerifyPartitionRequest,
+) -> int:
+    return self.cluster.check_partition(request.partition)
+
+
+def _partition_of_invocation_page(self: AdminServicer, request: pb.ListInvocationsRequest) -> int:
+    return first_partition(request, self._node.router.partitions)
+
+
+def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) -> int:
+    return self._state.first_partition(request)
+
+
+async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
+    raise Unavailable("this node answers no queries")
+
+
+class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitRpcs):
+    """Implements the Admin service of admin.proto on one node."""
+
+    _node: ServedNode
+
+    def __init__(
+        self,
+        node: ServedNode,
+        config: Config | None = None,
+        deny: Callable[[Denial], None] = lambda _: None,
+        *,
+        cluster: ClusterAdmin | None = None,
+        query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries,
+    ) -> None:
+        self.deny = deny
+        """Reports a request that its token does not allow, and that gets no audit record otherwise."""
+        self._node, config = node, config or Config()
+        self.cluster = cluster or ClusterAdmin(node)
+        self._state = StateAdmin(node.processors, node.router.partitions)
+        self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
+        self._bookmarks = BookmarkStore(node.processors)
+        self._sources = SourceRegistry(node.processors, lambda: self._kafka.plan().subscriptions)
+        node.attention.sources = self._sources.states
+        self.blockages = BlockageWatch(node, config.invoker.stuck_after_ms)
+        node.attention.blockages = self.blockages.troubles
+        self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
+        node.router.administration = self.administration
+        node.router.lost_majority = self.cluster.lost_majority
+        self._new_id = IdGenerator(wall_clock_ms)
+        self.audit_table = AuditTable(node, wall_clock_ms, config.audit.retention_ms, config.audit.records_max)
+        services = ServiceFinder(node)
+        self.audit = AuditLog(self.audit_table, services)
+        self.erasures = ErasureTracker(node, config, self.audit)
+        job_parts = JobParts(node, self._new_id)
+        super().__init__(node, job_parts, self._query_as, wall_clock_ms, config.jobs.retention_ms)
+        self.internal_methods: Handlers = {
+            **COUNT_INVOCATIONS.served_by(partial(answer_count, node)),
+            **ASK_ABOUT_WAITS.served_by(partial(serve_question, node)),
+            EXPLAIN: self.explain_to_earlier_release,
+            **namespace_rules.CHECK_NAMESPACES.served_by(partial(namespace_rules.serve_check, node)),
+            **STATUS_OF_NODE.served_by(self._serve_status),
+            **TROUBLES_OF_NODE.served_by(self._serve_troubles),
+            **node.backup_admin.between_nodes,
+            **HISTORY_OF_NODE.served_by(self._serve_history),
+            **WORKERS_OF_NODE.served_by(self._serve_workers),
+            **STEER_BATCH.served_by(self._serve_steer_batch),
+            **JOB_STEP.served_by(job_parts.serve),
+            **NAMESPACE_STEP.served_by(NamespaceSteps(node).serve),
+            **CHANGE_JOB.served_by(self.serve_job_change),
+            **STORE_AUDIT.served_by(self.audit_table.serve),
+            **FIND_SERVICES.served_by(services.serve),
+            **self.erasures.internal_methods,
+            **PAUSE_PARTITION.served_by(partial(set_partition_paused, node, paused=True)),
+            **RESUME_PARTITION.served_by(partial(set_partition_paused, node, paused=False)),
+        }
+        """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
+        self._query = query
+
+    # ------------------------------------------------------------ services
+
+    @operation(READ, restriction=restrictions.list_services, leader_of=catalog_partition)
+    async def ListServices(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
+        catalog = self._node.catalog
+        response = pb.ListServicesResponse(
+            services=[service_message(catalog, item) for item in catalog.services.values()]
+        )
+        troubles = [each for each in (await self._troubles()).troubles if each.kind not in BLOCKAGES]
+        for service in response.services:
+            service.troubles.extend(each for each in troubles if each.service == service.manifest.name)
+        return response
+
+    @operation(READ, restriction=restrictions.get_service, leader_of=catalog_partition)
+    async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
+        return service_message(self._node.catalog, self._node.deployment_admin.service(request.name))
+
+    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=catalog_partition)
+    async def ConfigureService(self, request: pb.ConfigureServiceRequest) -> pb.Service:
+        await self._node.deployment_admin.configure(request.service, request.handler, request.set, request.reset)
+        return service_message(self._node.catalog, self._node.deployment_admin.service(request.service))
+
+    # ------------------------------------------------------------ invocations
+
+    @operation(READ, restriction=restrictions.list_invocations, leader_of=_partition_of_invocation_page)
+    async def ListInvocations(self, request: pb.ListInvocationsRequest) -> pb.ListInvocationsResponse:
+        partitions = await self._confirmed_partitions()
+        return await list_invocations(partitions, self._node.router.partitions, request, self._node.invokers)
+
+    @operation(READ, restriction=restrictions.get_invocation, leader_of=_partition_of_invocation)
+    async def GetInvocation(self, request: pb.GetInvocationRequest) -> pb.InvocationDetail:
+        invocation_id, partition = self._locate(request.id)
+        row = _row(partition.storage, invocation_id, request.id)
+        invoker = self._node.invokers.get(partition.partition)
+        attempt = None if invoker is None else invoker.attempt(invocation_id)
+        reported = None if attempt is None else attempt.awaited
+        if row.journal_length <= INLINE_ENTRIES_MAX:
+            return invocation_detail(partition.storage, partition.partition, row, request, reported, attempt)
+        view = await partition.view()
+        return await read_in_thread(
+            view, lambda: invocation_detail(view, partition.partition, row, request, reported, attempt)
+        )
+
+    @operation(READ, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def GetStream(self, request: pb.GetStreamRequest) -> pb.StreamPage:
+        invocation_id, partition = self._locate(request.id)
+        row = _row(partition.storage, invocation_id, request.id)
+        parts, next_offset = read_stream(partition.storage, invocation_id, request.offset, STREAM_PAGE_BYTES)
+        page = pb.StreamPage(next=next_offset)
+        for part in parts:
+            page.parts.add(offset=part.offset, index=part.index, items=part.values)
+        page.expired = row.stream is not None and row.stream.purged
+        is_exhausted = row.stream is None or page.expired or next_offset >= row.stream.next
+        page.ended = row.status is Status.COMPLETED and is_exhausted
+        return page
+
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def CancelInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        return await self._steer("CancelInvocation", request)
+
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def KillInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        return await self._steer("KillInvocation", request)
+
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def PurgeInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        return await self._steer("PurgeInvocation", request)
+
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def PurgeJournalOfInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        return await self._steer("PurgeJournalOfInvocation", request)
+
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
+    async def PauseInvocation(self, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        return await self._steer("PauseInvocation", request)
+
+    @operation(OPERATE, restriction=restrictions.onto_deployment, leader_of=_partition_of_invocation)
+    async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
+        invocation_id, partition = self._locate(request.id)
+        row = _row(partition.storage, invocation_id, request.id)
+        return await resume(partition, self._node.catalog, row, request)
+
+    @operation(OPERATE, restriction=restrictions.onto_deployment, leader_of=_partition_of_invocation, idempotent=False)
+    async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:
+        invocation_id, partition = self._locate(request.id)
+        row = _row(partition.storage, invocation_id, request.id)
+        if (as_reset := restart_as_reset(row, request.keep_through, request.deployment)) is not None:
+            done = await reset(partition, self._node.catalog, row, as_reset)
+            return pb.RestartInvocationResponse(invocation_id=done.invocation_id, warnings=done.warnings)
+        return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.onto_deployment,
+        leader_of=_partition_of_invocation,
+        idempotent=False,
+        rest="POST /invocations/{invocation=id}/reset",
+    )
+    async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
+        """Run a completed or paused invocation again under its own id, from one of its steps."""
+        invocation_id, partition = self._locate(request.id)
+        return await reset(partition, self._node.catalog, _row(partition.storage, invocation_id, request.id), request)
+
+    @operation(OPERATE, restriction=restrictions.steer_invocations, audit=Audit.PER_ITEM)
+    async def SteerInvocations(
+        self, request: pb.SteerInvocationsRequest, caller: Caller
+    ) -> pb.SteerInvocationsResponse:
+        return await steer_many(
+            request,
+            lambda method, one: self.execute(OPERATIONS[method], one, caller),
+            lambda each: self._node.router.partition_of(decode_id(each)),
+            self._steer_batch,
+            self.audit,
+            caller,
+        )
+
+    async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
+        """Run a bulk request for the invocations of one partition on that partition's leader. Raises AdminError."""
+        if self._node.router.alone:
+            return await steer_batch(self._node.processors[partition], self._node.invokers.get(partition), request)
+        return await STEER_BATCH.at_leader(self._node.router, partition, request)
+
+    async def _serve_steer_batch(self, batch: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:
+        _, partition = self._locate(batch.ids[0])
+        invoker = self._node.invokers.get(partition.partition)
+        return await steer_batch(partition, invoker, batch)
+
+    # ------------------------------------------------------------ state
+
+    @operation(READ, restriction=restrictions.named_service, leader_of=_partition_of_state_page)
+    async def ListState(self, request: pb.ListStateRequest) -> pb.ListStateResponse:
+        _check_filter(request, "key")
+        partitions = await self._confirmed_partitions()
+        return StateAdmin(partitions, self._node.router.partitions).list_state(self._node.catalog, request)
+
+    @operation(
+        READ,
+        restriction=restrictions.named_service,
+        leader_of=_partition_of_key,
+        rest="GET /services/{service}/state/list",
+    )
+    async def ReadList(self, request: pb.ReadListRequest) -> pb.ReadListResponse:
+        """Return a page of the items of one list in a key's state."""
+        return self._state.read_list(self._node.catalog, request)
+
+    @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=_partition_of_key)
+    async def EditState(self, request: pb.EditStateRequest) -> pb.EditStateResponse:
+        await self._state.edit_state(self._node.catalog, request)
+        return pb.EditStateResponse()
+
+    # ------------------------------------------------------------ Kafka
+
+    # It only reads, but returns secrets.
+    @operation(OPERATE, namespace_rule=namespace_rules.kafka_plan, leader_of=catalog_partition, audit=Audit.NONE)
+    async def GetKafkaPlan(self, request: pb.GetKafkaPlanRequest) -> pb.KafkaPlan:
+        return self._kafka.plan()
+
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, idempotent=False)
+    async def ChangeKafkaPlan(self, request: pb.ChangeKafkaPlanRequest) -> pb.KafkaPlan:
+        return await self._kafka.change(request)
+
+    # Source processes send it every few seconds.
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, audit=Audit.NONE)
+    async def SyncKafkaBookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
+        return await self._bookmarks.sync(request)
+
+    # ------------------------------------------------------------ sources
+
+    # Sent every few seconds.
+    @operation(Permission.CALL, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, audit=Audit.NONE)
+    async def ReportSources(self, request: pb.ReportSourcesRequest) -> pb.ReportSourcesResponse:
+        await self._sources.report(request)
+        return pb.ReportSourcesResponse()
+
+    @operation(READ, namespace_rule=namespace_rules.list_sources, leader_of=catalog_partition, rest="GET /sources")
+    async def ListSources(self, request: pb.ListSourcesRequest) -> pb.ListSourcesResponse:
+        """List the Kafka subscriptions and outbox tables, with their processes and their lag."""
+        return pb.ListSourcesResponse(sources=self._sources.states())
+
+    @operation(
+        OPERATE,
+        namespace_rule=namespace_rules.by_name,
+        leader_of=catalog_partition,
+        idempotent=False,
+        rest="POST /sources/forget",
+    )
+    async def ForgetSource(self, request: pb.ForgetSourceRequest) -> pb.ForgetSourceResponse:
+        """Stop expecting a reader for a source whose process is gone for good."""
+        await self._sources.forget(request.name, dry_run=request.dry_run)
+        return pb.ForgetSourceResponse()
+
+    # ------------------------------------------------------------ limits
+
+    @operation(OPERATE, restriction=restrictions.set_limit, leader_of=catalog_partition)
+    async def SetLimit(self, request: pb.SetLimitRequest) -> pb.SetLimitResponse:
+        return await set_limit(
+            self._node.processors[CATALOG_PARTITION], lambda: self._node.catalog.flows.rules, request
+        )
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.named_service,
+        leader_of=catalog_partition,
+        rest="POST /services/{service}/pause",
+    )
+    async def PauseService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
+        """Start no more attempts of a service. Its calls are accepted, and wait."""
+        self._node.deployment_admin.service(request.service)
+        response = await pause_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
+        await self._node.spread_catalog()
+        return response
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.named_service,
+        leader_of=catalog_partition,
+        rest="POST /services/{service}/resume",
+    )
+    async def ResumeService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
+        """Let a paused service run again, under the limits that it had before."""
+        self._node.deployment_admin.service(request.service)
+        response = await resume_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
+        await self._node.spread_catalog()
+        return response
+
+    # ------------------------------------------------------------ schedules
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.put_schedule,
+        leader_of=lambda self, request: self._schedules.partition_of(request.schedule.name),
+    )
+    async def PutSchedule(self, request: pb.PutScheduleRequest) -> pb.ScheduleState:
+        return await self._schedules.put(request)
+
+    @operation(
+        READ,
+        restriction=restrictions.list_schedules,
+        leader_of=lambda self, request: self._schedules.first_partition(request),
+    )
+    async def ListSchedules(self, request: pb.ListSchedulesRequest) -> pb.ListSchedulesResponse:
+        _check_filter(request, "service")
+        return await self._schedules.list(request)
+
+    @operation(READ, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
+    async def GetSchedule(self, request: pb.GetScheduleRequest) -> pb.ScheduleState:
+        return self._schedules.get(request.name, request.next)
+
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
+    async def DeleteSchedule(self, request: pb.ScheduleRequest) -> pb.DeleteScheduleResponse:
+        await self._schedules.delete(request.name)
+        return pb.DeleteScheduleResponse()
+
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
+    async def PauseSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
+        return await self._schedules.pause(request.name, paused=True)
+
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule)
+    async def ResumeSchedule(self, request: pb.ScheduleRequest) -> pb.ScheduleState:
+        return await self._schedules.pause(request.name, paused=False)
+
+    @operation(OPERATE, restriction=restrictions.of_schedule, leader_of=_partition_of_schedule, idempotent=False)
+    async def RunSchedule(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
+        return await self._schedules.run(request)
+
+    @operation(READ, restriction=restrictions.in_implementation)
+    async def Query(self, request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
+        return await self._query(request, caller)
+
+    async def _query_as(self, statement: str, caller: Caller) -> pb.QueryResponse:
+        return await self.execute(self.Query, pb.QueryRequest(statement=statement), caller)
+
+    # ------------------------------------------------------------ the node
+
+    @operation(READ, namespace_rule=namespace_rules.get_status)
+    async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
+        node, status = self._node, local_status(self._node)
+        if not request.with_findings:
+            status.troubles.extend((await self._troubles()).troubles)
+            return status
+        problems, findings, backup, workers, _ = await asyncio.gather(
+            self._complete_troubles(), self.cluster.problems(), node.backup_admin.status(),
+            list_workers(node), add_other_processes(status, node),
+        )  # fmt: skip
+        status.troubles.extend(problems.troubles)
+        status.findings.extend([*backup_findings(backup), *findings, *self._unresponsive(problems)])
+        status.backup.CopyFrom(backup)
+        status.queues.extend(workers.queues)
+        return status
+
+    @operation(READ, restriction=restrictions.list_troubles, rest="GET /troubles")
+    async def ListTroubles(self, request: pb.ListTroublesRequest) -> pb.ListTroublesResponse:
+        """List what needs an operator's attention in the whole cluster."""
+        return await self._troubles()
+
+    async def _complete_troubles(self) -> pb.ListTroublesResponse:
+        node, found = self._node, await self._troubles()
+        troubles = await with_workerless_invocations(node, node.deployment_admin, found.troubles)
+        return pb.ListTroublesResponse(troubles=troubles, silent=found.silent)
+
+    def _unresponsive(self, problems: pb.ListTroublesResponse) -> list[pb.Finding]:
+        rows = () if self._node.metadata is None else self._node.metadata.view.nodes.values()
+        return list(unresponsive_findings(problems.silent, {row.name for row in rows if row.alive}))
+
+    async def _troubles(self) -> pb.ListTroublesResponse:
+        return await cluster_troubles(self._node)
+
+    # ------------------------------------------------------------ the cluster
+
+    @operation(READ)
+    async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, caller: Caller) -> pb.ClusterStatus:
+        status, problems, backup = await asyncio.gather(
+            self.cluster.status(), self._troubles(), self._node.backup_admin.status()
+        )
+        status.findings.extend(backup_findings(backup))
+        if caller.namespaces is not None:
+            restrictions.retain(problems.troubles, partial(restrictions.confine_trouble, caller, self._node.catalog))
+        if not caller.payloads:
+            redact(problems)
+        status.findings.extend([*trouble_findings(problems.troubles), *self._unresponsive(problems)])
+        status.findings.sort(key=lambda finding: -finding.severity)
+        return status
+
+    @operation(READ, leader_of=_named_partition)
+    async def GetPartition(self, request: pb.PartitionRequest) -> pb.Partition:
+        return self.cluster.partition(request)
+
+    @operation(ADMINISTER, rest="PUT /cluster/nodes/{node}/state")
+    async def SetNodeState(self, request: pb.SetNodeStateRequest) -> pb.ClusterNode:
+        """Add, drain or remove a node."""
+        return await self.cluster.set_node_state(request)
+
+    @operation(ADMINISTER, rest="PATCH /cluster/settings")
+    async def ConfigureCluster(self, request: pb.ConfigureClusterRequest) -> pb.ClusterSettings:
+        """Change the number of replicas per partition."""
+        return await self.cluster.configure(request)
+
+    @operation(ADMINISTER, rest="POST /cluster/pause")
+    async def PauseCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
+        """Stop starting handlers and firing timers in the whole cluster."""
+        _check_no_namespace(caller)
+        return await set_cluster_paused(self._node, paused=True)
+
+    @operation(ADMINISTER, rest="POST /cluster/resume")
+    async def ResumeCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
+        """Start the invocations, timers and schedules of a paused cluster."""
+        _check_no_namespace(caller)
+        return await set_cluster_paused(self._node, paused=False)
+
+    @operation(ADMINISTER, rest="PATCH /cluster/partitions/{partition}/placement")
+    async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
+        """Choose a partition's leader, or move one of its replicas."""
+        return await self.cluster.place_partition(request)
+
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/snapshot")
+    async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
+        """Write a partition's tables to disk now."""
+        return await self._node.maintenance.snapshot(request)
+
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/trim")
+    async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
+        """Remove the log entries of a partition that durable snapshots cover."""
+        return await self._node.maintenance.trim(request)
+
+    @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/verify")
+    async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
+        """Compare the replicas of a partition."""
+        return await self._node.maintenance.verify(request)
+
+    @operation(READ, rest="GET /backup")
+    async def GetBackupStatus(self, request: pb.GetBackupStatusRequest) -> pb.BackupStatus:
+        """Report which times the continuous backup can restore, and how far it lags."""
+        return await self._node.backup_admin.status()
+
+    @operation(OPERATE, rest="POST /backup/flush")
+    async def FlushBackup(self, request: pb.FlushBackupRequest) -> pb.FlushBackupResponse:
+        """Wait some seconds for everything that was acknowledged so far to be in the backup's store."""
+        return await self._node.backup_admin.flush(request.id)
+
+    # ------------------------------------------------------------ running operations
+
+    async def execute(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
+        """Run an operation for a caller whose permission has been checked, and audit it. Raises AdminError."""
+        if operation.audit is Audit.NONE:
+            return await self._run_as(operation, request, caller)
+        is_of_cluster = operation.is_cluster_wide and caller.reaches_cluster
+        audited = await self.audit.begin(caller, operation.name, request, is_of_cluster=is_of_cluster)
+        work = self._run_as(operation, request, caller)
+        return await self.audit.run(audited, work, operation.audit is Audit.PER_ITEM)
+
+    async def _run_as(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
+        if caller.namespace and not operation.is_cluster_wide:
+            await namespace_rules.check_upgraded(self._node)
+
+        async def run(among_namespaces: bool) -> ResponseT:
+            call = restrictions.RestrictedCall(
+                caller,
+                self._node.catalog,
+                run=lambda message: self._run(operation, message, caller),
+                look_up=lambda method, message: self._run(OPERATIONS[method], message, ANYONE),
+                among_namespaces=among_namespaces,
+            )
+            return await run_restricted(operation, request, call)
+
+        if caller.namespace or caller.is_tenant or not operation.is_cheaper_without_namespaces:
+            return await run(True)
+        confirmed = sole_namespace.read if operation.permission is READ else sole_namespace.change
+        return await confirmed(self._node, run)
+
+    async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
+        """Run an operation on this node, or on the leader of the partition that it concerns."""
+        if operation.takes_caller:
+            return await operation.implementation(self, request, caller)
+        router = self._node.router
+        # The partition is determined on a single node too, because that validates the request.
+        partition = None if operation.leader_of is None else operation.leader_of(self, request)
+        if partition is None:
+            return await operation.implementation(self, request)
+        if router.alone:
+            check_started(self._node)
+            return await operation.implementation(self, request)
+        response = await at_leader(
+            router,
+            partition,
+            operation.name,
+            request.SerializeToString(),
+            repeatable=operation.idempotent,
+            waits_for_majority=operation.audit is not Audit.NONE,
+            seconds_max=SECONDS_MAX,
+        )
+        return operation.response_type.FromString(response)
+
+    async def administration(self, method: str, request: bytes) -> bytes:
+        """Run a request that a node has forwarded to this one as a partition's leader. Raises AdminError."""
+        if method in self.internal_methods:
+            return await self.internal_methods[method](request)
+        operation = OPERATIONS.get(method)
+        if operation is None or operation.leader_of is None:
+            raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
+        response: Message = await operation.implementation(self, operation.request_type.FromString(request))
+        return response.SerializeToString()
+
+    def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the gRPC handler of each operation, by name."""
+        return {
+            name: grpc.unary_unary_rpc_method_handler(
+                partial(self._serve_grpc, each), each.request_type.FromString, each.response_type.SerializeToString
+            )
+            for name, each in OPERATIONS.items()
+        }
+
+    async def _serve_grpc(
+        self, operation: Operation[RequestT, ResponseT], request: RequestT, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> ResponseT:
+        if namespace := grpc_caller().namespace:  # The client does not know it if its token has chosen it.
+            context.set_trailing_metadata(((NAMESPACE_HEADER, namespace),))
+        try:
+            return await self.execute(operation, request, grpc_caller())
+        except AdminError as error:
+            if isinstance(error, Forbidden) and operation.audit is Audit.NONE:
+                self.deny(Denial(grpc_caller(), f"Admin/{operation.name}", error.message))
+            await context.abort(error.status, error.message)
+        except Exception:
+            logger.exception("%s failed", operation.name)
+            await context.abort(grpc.StatusCode.INTERNAL, f"{operation.name} failed; the node's log has the details")
+        raise AssertionError("abort raises")
+
+    # ------------------------------------------------------------ queries of the web UI, and helpers
+
+    async def history(self, minutes: int, caller: Caller) -> ClusterHistory:
+        return await cluster_history(self._node, minutes, caller)
+
+    async def _serve_history(self, minutes: int) -> bytes:
+        return self._node.history.encoded(minutes)
+
+    def change_mark(self) -> str:
+        """Return a string that changes whenever this node observes a change in the cluster.
+
+        A node that hosts only some of the partitions can't observe the others, so its mark also changes periodically.
+        """
+        processors, router, metadata = self._node.processors, self._node.router, self._node.metadata
+        parts = [f"{number}.{each.applied_index}" for number, each in processors.items()]
+        unseen = int(time.time() // REMOTE_CHANGE_SECONDS) if len(processors) < router.partitions else 0
+        led = sum(map(router.is_led, range(router.partitions)))
+        alive = 0 if metadata is None else sum(row.alive for row in metadata.view.nodes.values())
+        return "-".join((*parts, f"{led}.{alive}.{unseen}"))
+
+    async def _serve_status(self, _: None) -> pb.StatusResponse:
+        return local_status(self._node)
+
+    async def _serve_troubles(self, _: None) -> pb.ListTroublesResponse:
+        return local_troubles(self._node)
+
+    async def _confirmed_partitions(self) -> dict[int, PartitionProcessor]:
+        """Return the local partitions that are confirmed to contain everything that has been acknowledged."""
+        loop, pending = asyncio.get_running_loop(), {}
+        for number, processor in self._node.processors.items():
+            pending[number] = loop.create_future()
+            try:
+                processor.confirm(partial(_resolve, pending[number]))
+            except LogError as error:
+                _resolve(pending[number], error)
+        return {number: self._node.processors[number] for number, future in pending.items() if await future is None}
+
+    def _locate(self, text: str) -> tuple[bytes, PartitionProcessor]:
+        invocation_id = decode_id(text)
+        return invocation_id, self._node.processors[self._node.router.partition_of(invocation_id)]
+
+    async def _steer(self, method: str, request: pb.InvocationRequest) -> pb.InvocationResponse:
+        invocation_id, partition = self._locate(request.id)
+        return await steer(partition, request.id, partial(COMMANDS[method], invocation_id))
+
+
+OPERATIONS = operations_of(AdminServicer)
+
+
+def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None) -> None:
+    if not confirmed.done():
+        confirmed.set_result(error)
+
+
+def _check_no_namespace(caller: Caller) -> None:
+    """Raise InvalidRequest if the caller may believe that it pauses or resumes one namespace."""
+    if caller.namespace:
+        raise InvalidRequest(caller.needs_no_namespace("the pause"))
+
+
+def _check_filter(request: Message, name: str) -> None:
+    """Raise InvalidRequest if the optional field ``name`` is present and empty."""
+    try:
+        check_not_empty(name, getattr(request, name) if request.HasField(name) else None)
+    except InvalidFilter as error:
+        raise InvalidRequest(str(error)) from None
+
+
+def _row(storage: Storage, invocation_id: bytes, text: str) -> Invocation:
+    row = storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
+    if row is None:
+        raise unknown_invocation(text)
+    return row

@@ -1,0 +1,63 @@
+"""Stores how far each Kafka subscription has read, as a document of partition 0.
+
+A bookmark outlives the consumer group's offset; `programs.sources.kafka` uses it to choose where to resume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+
+from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.core.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import PutDocument
+from holdfast_partition_processor.model.history import HISTORY_START
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import namespace_of, qualify
+
+DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
+"""Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""
+_PREFIX = "kafka/bookmarks/"
+
+
+class BookmarkStore:
+    """Reads and updates the bookmarks (read positions) of Kafka subscriptions, on the leader of partition 0."""
+
+    def __init__(self, processors: Mapping[int, PartitionProcessor]) -> None:
+        self._processors = processors
+        self._lock = asyncio.Lock()
+
+    async def sync(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
+        """Apply the request's changes and return all bookmarks of its subscription. Raises AdminError."""
+        if not request.subscription:
+            raise InvalidRequest("subscription is empty")
+        name = _PREFIX + qualify(namespace_of(request.subscription), sha256(request.subscription.encode()).hexdigest())
+        async with self._lock:
+            processor = self._processors[CATALOG_PARTITION]
+            stored = processor.storage.get(t.DOCUMENTS, b"", name.encode())
+            history = processor.storage.get(t.META, b"", HISTORY_START) or 0
+            known = request.initial if stored is None else _bookmarks_in(stored, history)
+            if request.HasField("history") and request.history != history:
+                # Its reader has not noticed the restore yet, and reports progress that the cluster may have lost.
+                return pb.KafkaBookmarks(subscription=request.subscription, history=history)
+            by_place = {(each.topic, each.partition): each for each in (*known, *request.changed)}
+            result = pb.KafkaBookmarks(subscription=request.subscription, bookmarks=by_place.values(), history=history)
+            content = result.SerializeToString()
+            if len(content) > DOCUMENT_BYTES_MAX:
+                raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
+            if content != stored:
+                await submit_command(processor, lambda number: PutDocument(name, content, number))
+            return result
+
+
+def _bookmarks_in(document: bytes, history: int) -> Sequence[pb.KafkaBookmark]:
+    """Return the stored bookmarks, marked as restored if the document was written in an earlier history."""
+    stored = pb.KafkaBookmarks.FromString(document)
+    if stored.history != history:
+        for each in stored.bookmarks:
+            each.restored = True
+    return stored.bookmarks

@@ -1,0 +1,212 @@
+"""Watches the partitions that this node leads for stuck limits, and for deadlocks between objects.
+
+Neither makes an attempt fail, so nothing else would report them. A limit is *stuck* if it is full, calls wait for it,
+and no permit has changed hands for a while. A deadlock is reported by the leader of the holder with the lowest id.
+
+Each check reads one page of a partition's locks and limits, and looks again at what it has found before. So its cost
+does not grow with the tables, but the time until it finds something does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeVar
+
+from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.waits.causes import REMARKS
+from holdfast_cluster.admin.waits.graph import HeldLimit, WaitGraph, is_full, read_limits, reference_to
+from holdfast_cluster.admin.waits.inquiry import inquiry_at
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.flow import LimitState
+from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+
+logger = logging.getLogger(__name__)
+
+V = TypeVar("V")
+
+CHECK_MS = 5_000
+"""The time between checks, and how long an object's holder must have been unchanged to be examined."""
+REST_FACTOR, REST_SECONDS_MAX = 10, 10.0
+"""A check that took long, as on a busy node, delays the next one."""
+PAGE_ROWS = 500
+SUSPECTS_MAX = 10
+"""Limit on the new holders and on the new limits that one check examines in a partition."""
+REPORTED_MAX = 10
+"""Limit on the deadlocks and on the limits that a node reports, and on the holders that it names."""
+WATCHED_LIMITS_MAX = 1_000
+GRAPH_BYTES_MAX = 100_000
+"""Enough for a few hundred invocations behind one holder."""
+JOURNAL_ENTRIES_MAX = 2_000
+"""A holder with a longer journal is not examined, because every check would read all of it."""
+
+
+class _Standstill(NamedTuple):
+    """A full limit whose queue has been seen in the same ``rounds`` since ``since_ms``."""
+
+    rounds: tuple[int, ...]
+    since_ms: int
+    first_waiter: str
+
+
+class BlockageWatch:
+    """Checks in a background task. `troubles` returns the result of the latest check."""
+
+    def __init__(self, node: AdminNode, stuck_after_ms: int) -> None:
+        self._node = node
+        self._stuck_after_ms = stuck_after_ms
+        self._check_ms = min(CHECK_MS, stuck_after_ms)
+        self._cursors: dict[tuple[int, str], bytes] = {}  # By partition and table.
+        self._standstills: dict[str, _Standstill] = {}
+        self._found: list[pb.Trouble] = []
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._watch())
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def troubles(self) -> list[pb.Trouble]:
+        return self._found
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(self._check_ms / 1_000)
+            started = time.monotonic()
+            try:
+                await self.check(time.time_ns() // 1_000_000)
+            except Exception:
+                logger.exception("checking for stuck limits and deadlocks failed")
+            await asyncio.sleep(min(REST_FACTOR * (time.monotonic() - started), REST_SECONDS_MAX))
+
+    async def check(self, now_ms: int) -> None:
+        holders = [decode_invocation_id(each.invocation_id) for each in self._found if each.kind == pb.Trouble.DEADLOCK]
+        limits = list(self._standstills)
+        for partition in list(self._node.processors):
+            if (processor := self._active(partition)) is not None:
+                holders += self._waiting_holders(processor, now_ms)
+                limits += [state.name for state in self._next_suspects(processor, t.LIMITS, _has_blocked_queue)]
+                await asyncio.sleep(0)
+        self._standstills = dict(self._observe(limits[:WATCHED_LIMITS_MAX], now_ms))
+        self._found = [*await self._deadlocks(holders, now_ms), *await self._stuck_limits(now_ms)]
+
+    def _active(self, partition: int) -> PartitionProcessor | None:
+        """Return the partition if this node leads it and it is not paused."""
+        found = self._node.processors.get(partition)
+        return found if found is not None and found.is_leading and found.paused_since_ms is None else None
+
+    def _next_suspects(
+        self, processor: PartitionProcessor, table: t.Table[V], is_suspect: Callable[[V], bool]
+    ) -> list[V]:
+        """Continue a scan that starts over at the end of the table."""
+        cursor = processor.partition, table.name
+        found: list[V] = []
+        rows = list(processor.storage.scan(table, b"", self._cursors.pop(cursor, b""), PAGE_ROWS + 1))
+        for index, (sub, row) in enumerate(rows):
+            if index == PAGE_ROWS or len(found) == SUSPECTS_MAX:
+                self._cursors[cursor] = sub
+                break
+            if is_suspect(row):
+                found.append(row)
+        return found
+
+    def _graph(self) -> WaitGraph:
+        return WaitGraph(inquiry_at(self._node), lambda _: True, GRAPH_BYTES_MAX)
+
+    # ------------------------------------------------------------ deadlocks
+
+    def _waiting_holders(self, processor: PartitionProcessor, now_ms: int) -> list[bytes]:
+        def is_suspect(lock: t.Lock) -> bool:
+            row = processor.invocation(lock.holder) if lock.waiting else None
+            return (
+                row is not None
+                and row.status in (Status.INVOKED, Status.SUSPENDED)
+                and 1 < row.journal_length <= JOURNAL_ENTRIES_MAX
+                and now_ms - row.modified_ms >= self._check_ms
+            )
+
+        return [lock.holder for lock in self._next_suspects(processor, t.LOCKS, is_suspect)]
+
+    async def _deadlocks(self, holders: list[bytes], now_ms: int) -> list[pb.Trouble]:
+        found: list[pb.Trouble] = []
+        for holder in dict.fromkeys(holders):
+            if (
+                len(found) == REPORTED_MAX
+                or self._active(partition_of_id(holder, self._node.router.partitions)) is None
+            ):
+                continue
+            graph, name = self._graph(), encode_invocation_id(holder)
+            await graph.follow([name])
+            cycle = [graph.invocations[each] for each in graph.deadlock(name)]
+            locking = [cause.leads_to for each in cycle for cause in each.causes if cause.kind == pb.Cause.OBJECT]
+            waits = (cause for each in cycle for cause in each.causes if cause.kind not in REMARKS)
+            since_ms = max((cause.since_ms for cause in waits), default=now_ms)
+            if name == min(locking, default=None):
+                trouble = _trouble(pb.Trouble.DEADLOCK, graph.invocations[name].invocation, len(cycle), since_ms)
+                trouble.involved.extend(reference_to(each.invocation) for each in cycle)
+                found.append(trouble)
+        return found
+
+    # ------------------------------------------------------------ limits
+
+    def _observe(self, names: list[str], now_ms: int) -> Iterator[tuple[str, _Standstill]]:
+        for name in names:
+            limit = limit_id(name)
+            processor = self._active(partition_of_id(limit, self._node.router.partitions))
+            state = None if processor is None else processor.storage.get(t.LIMITS, b"", limit)
+            if processor is None or state is None or not _has_blocked_queue(state):
+                continue
+            known = self._standstills.get(name)
+            since_ms = known.since_ms if known is not None and known.rounds == state.rounds else now_ms
+            for _, waiter in processor.storage.scan(t.LIMIT_QUEUE, limit, limit=1):
+                yield name, _Standstill(state.rounds, since_ms, encode_invocation_id(waiter.id))
+
+    async def _stuck_limits(self, now_ms: int) -> list[pb.Trouble]:
+        found = []
+        due = [name for name, each in self._standstills.items() if now_ms - each.since_ms >= self._stuck_after_ms]
+        if not due:
+            return []
+        for name, limit in (await read_limits(inquiry_at(self._node), due[:REPORTED_MAX])).items():
+            # One round can last long if it serves many fairness keys, so the holders have the last word.
+            known = self._standstills[name]
+            since_ms = max([known.since_ms, *(holder.since_ms for holder in limit.holders)])
+            self._standstills[name] = known._replace(since_ms=since_ms)
+            if now_ms - since_ms >= self._stuck_after_ms and (trouble := await self._stuck_limit(limit)) is not None:
+                found.append(trouble)
+        return found
+
+    async def _stuck_limit(self, limit: HeldLimit) -> pb.Trouble | None:
+        graph, standstill = self._graph(), self._standstills[limit.state.name]
+        oldest = sorted(limit.holders, key=lambda each: each.since_ms)[:REPORTED_MAX]
+        holders = await graph.read(each.id for each in oldest)
+        await graph.read([standstill.first_waiter])
+        if (waiter := graph.invocations.get(standstill.first_waiter)) is None:
+            return None
+        trouble = _trouble(pb.Trouble.LIMIT_STUCK, waiter.invocation, limit.state.waiting, standstill.since_ms)
+        trouble.limit = limit.state.name
+        trouble.involved.extend(reference_to(graph.invocations[each].invocation) for each in holders)
+        return trouble
+
+
+def _has_blocked_queue(state: LimitState) -> bool:
+    """Return whether calls wait for a holder to finish. A limit of 0 was stopped on purpose."""
+    return state.waiting > 0 and is_full(state) and state.limit.at_once != 0
+
+
+def _trouble(kind: pb.Trouble.Kind.ValueType, first: pb.Invocation, count: int, since_ms: int) -> pb.Trouble:
+    return pb.Trouble(
+        kind=kind,
+        service=first.service,
+        handler=first.handler,
+        invocation_id=first.id,
+        invocations=count,
+        since_ms=since_ms,
+    )

@@ -1,0 +1,317 @@
+"""Reads from an invocation's row and journal why it makes no progress.
+
+A *cause* is a kind with fields (`pb.Cause`). It has no text until `cause_text` words it.
+
+A waiting handler stays at its endpoint for a while before it is suspended. During that time, it is taken to wait for
+the commands in its journal that have no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from holdfast_cluster.admin.display import format_payload, shortened
+from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_commands, step_progress
+from holdfast_cluster.admin.invocations.view import awaited_limit
+from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.leader.mover import Stay
+from holdfast_partition_processor.machine.invocation.queries import callee_of
+from holdfast_partition_processor.machine.journal.validation import attached_id
+from holdfast_partition_processor.machine.limits.hold_release import has_threads
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.gathering import MemberPhase
+from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Suspicion, Waiting
+from holdfast_partition_processor.model.tables import TableReader
+from holdfast_proto import protocol_pb2
+from holdfast_proto.admin_pb2 import Cause
+from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.workflow_messages import UPDATE_SIGNAL
+
+PERMITS_MAX = 10
+"""Limit on the permits listed for one invocation."""
+INBOX_COUNTED_MAX = 1_000
+FAILURE_CHARACTERS_MAX = 500
+_IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
+
+REMARKS = frozenset({
+    Cause.CANCELLED, Cause.CANCELLED_AND_CONTINUED, Cause.STOPPED, Cause.DEADLINE, Cause.RESET,
+    Cause.OWN_PERMIT, Cause.RELEASED_PERMIT, Cause.BORROWED_PERMIT,
+})  # fmt: skip
+"""The kinds that are worth knowing, but are no reason to wait."""
+FAULTS = frozenset({Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.BACKING_OFF, Cause.STEP_RETRY, Cause.STRANDED})
+"""The kinds that may need an operator."""
+
+
+@dataclass(frozen=True, slots=True)
+class Circumstances:
+    """What a node knows about an invocation besides the tables of its partition. Only the leader has attempts."""
+
+    is_leading: bool = False
+    leaderless_partition: int | None = None
+    paused_since_ms: int | None = None
+    attempt: Attempt | None = None
+    app_lacks: str = ""
+    stay: Stay | None = None
+    gathering: t.Gathering | None = None
+    """None also if its partition is not on this node."""
+
+
+def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> Iterator[Cause]:
+    """Yield the reasons why an invocation waits, and the remarks on it."""
+    if known.leaderless_partition is not None:
+        yield Cause(kind=Cause.NO_LEADER, number=known.leaderless_partition)
+    if row.status is Status.COMPLETED:
+        yield from _left_permits(row, storage)
+        return
+    if known.stay is not None:
+        yield Cause(kind=Cause.STRANDED, since_ms=known.stay.since_ms, detail=known.stay.reason)
+    elif row.cancelled_ms:
+        yield _cancellation(row)
+    if known.stay is None or row.status in _IDLE:  # Retries don't help a stranded one, but timers and queues apply.
+        yield from _waits(row, storage, known)
+    yield from _remarks(row)
+
+
+def _leading_to(kind: Cause.Kind.ValueType, since_ms: int, other: bytes, *, count: int = 0, limit: str = "") -> Cause:
+    name = encode_invocation_id(other) if other else ""
+    return Cause(kind=kind, since_ms=since_ms, leads_to=name, other_id=name, count=count, limit=limit)
+
+
+def _with_failure(cause: Cause, row: Invocation) -> Cause:
+    if row.last_failure is not None:
+        cause.failure_code = row.last_failure.failure.code
+        cause.detail = shortened(row.last_failure.failure.message, FAILURE_CHARACTERS_MAX)
+    return cause
+
+
+def _waits(row: Invocation, storage: TableReader, known: Circumstances) -> Iterator[Cause]:
+    attempt = known.attempt
+    if known.paused_since_ms is not None:
+        yield Cause(kind=Cause.CLUSTER_PAUSED, since_ms=known.paused_since_ms)
+        if row.status is Status.INVOKED and attempt is None:
+            return
+    if known.app_lacks:
+        yield Cause(kind=Cause.APP_FULL, since_ms=row.ready_ms, detail=known.app_lacks)
+        return
+    if attempt is not None and (session := attempt.session) is not None and session.is_stalled:
+        yield Cause(kind=Cause.WORKER_SILENT, since_ms=row.status_ms)
+    if row.suspicion is not None and row.status in (Status.BACKING_OFF, Status.PAUSED, Status.INVOKED):
+        yield from _crashes(row, row.suspicion, storage, attempt)
+    yield from _status_causes(row, storage, known)
+
+
+def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) -> Iterator[Cause]:
+    since, attempt = row.status_ms, known.attempt
+    match row.status:
+        case Status.SCHEDULED if row.is_gathered:
+            yield _gathering(row, known.gathering)
+        case Status.SCHEDULED:
+            yield Cause(kind=Cause.SCHEDULED, since_ms=since, at_ms=row.execute_at_ms)
+        case Status.INBOXED if row.is_waiting_update:
+            run = storage.get(t.INVOCATIONS, b"", t.sortable_id(workflow_id(row.target.service, row.target.key or "")))
+            assert run is not None, "the end of a run fails its updates"
+            yield _leading_to(Cause.UPDATE_ANSWER, since, run.id, count=run.updates.index(row.id))
+        case Status.INBOXED:
+            yield _lock(row, storage)
+        case Status.LIMITED:
+            yield Cause(kind=Cause.PERMIT, since_ms=since, limit=awaited_limit(row))
+        case Status.BACKING_OFF:
+            yield _with_failure(Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=row.next_retry_ms), row)
+        case Status.PAUSED if row.pause_requested:
+            yield Cause(kind=Cause.PAUSED_BY_OPERATOR, since_ms=since)
+        case Status.PAUSED:
+            yield _with_failure(Cause(kind=Cause.PAUSED, since_ms=since), row)
+        case Status.SUSPENDED:
+            yield from _suspension(row, storage, row.waiting or Waiting())
+        case Status.INVOKED if known.is_leading and (attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING)):
+            yield _not_started(row, attempt)
+        case Status.INVOKED:
+            if attempt is not None and attempt.note:
+                yield Cause(kind=Cause.NO_THREAD, since_ms=row.modified_ms, detail=attempt.note)
+            yield from _running(row, storage, None if attempt is None else attempt.awaited)
+
+
+def _cancellation(row: Invocation) -> Cause:
+    has_continued = row.last_progress_ms > row.cancelled_ms or (
+        row.status is Status.SUSPENDED and row.status_ms >= row.cancelled_ms
+    )
+    return Cause(kind=Cause.CANCELLED_AND_CONTINUED if has_continued else Cause.CANCELLED, since_ms=row.cancelled_ms)
+
+
+def _remarks(row: Invocation) -> Iterator[Cause]:
+    """Yield what will end the invocation, the permits that it keeps from others, and its latest reset."""
+    if row.stop is not None:
+        yield Cause(kind=Cause.STOPPED, since_ms=row.status_ms, detail=shortened(row.stop.cause.message))
+    elif row.deadline_at_ms:
+        yield Cause(kind=Cause.DEADLINE, since_ms=row.created_ms, at_ms=t.clamp_time(row.deadline_at_ms))
+    for hold in [each for each in row.holds if not each.is_waiting][:PERMITS_MAX]:
+        kind = Cause.BORROWED_PERMIT if hold.lender else Cause.RELEASED_PERMIT if hold.awaited else Cause.OWN_PERMIT
+        lender = encode_invocation_id(hold.lender) if hold.lender else ""
+        yield Cause(kind=kind, since_ms=hold.since_ms, limit=hold.name, number=hold.index, other_id=lender)
+    for reset in row.resets[-1:]:
+        earlier_run = encode_invocation_id(reset.earlier_run)
+        yield Cause(kind=Cause.RESET, since_ms=reset.at_ms, number=reset.entry, other_id=earlier_run)
+
+
+def _crashes(row: Invocation, suspicion: Suspicion, storage: TableReader, attempt: Attempt | None) -> Iterator[Cause]:
+    since, crashes = suspicion.since_ms, suspicion.crashes
+    if not suspicion.culprits:
+        reader = None if attempt is None else attempt.reader
+        is_waiting = reader is not None and reader.running == {}
+        yield Cause(kind=Cause.WAITING_SUSPECT if is_waiting else Cause.SUSPECT, since_ms=since, count=crashes)
+        return
+    for step in open_commands(row, storage, suspicion.culprits).values():
+        yield Cause(kind=Cause.CRASHING_STEP, since_ms=since, count=crashes, name=step.shown.name)
+    if HANDLER_CODE in suspicion.culprits:
+        yield Cause(kind=Cause.CRASHING_HANDLER, since_ms=since, count=crashes)
+
+
+def _gathering(row: Invocation, found: t.Gathering | None) -> Cause:
+    held, rule, since = row.membership, None if row.flow is None else row.flow.gather, row.status_ms
+    assert held is not None
+    assert rule is not None
+    if held.phase is MemberPhase.IN_BATCH:
+        return _leading_to(Cause.BATCH_RUN, row.modified_ms, held.other)
+    if found is not None and found.running is not None and found.running.id != row.id and not found.timer_ms:
+        if found.free_at_ms:
+            earlier = encode_invocation_id(found.running.id)
+            return Cause(kind=Cause.LEFT_THREAD, since_ms=since, at_ms=found.free_at_ms, other_id=earlier)
+        return _leading_to(Cause.CANCELLED_CALL if found.is_cancelling else Cause.EARLIER_CALL, since, found.running.id)
+    if rule.batch and found is not None:
+        return Cause(kind=Cause.BATCH, since_ms=since, at_ms=found.timer_ms, count=found.items, number=rule.batch)
+    kind = Cause.BATCH if rule.batch else Cause.DEBOUNCE if rule.debounce_ms else Cause.EARLIER_CALLS
+    return Cause(kind=kind, since_ms=since, at_ms=0 if found is None else found.timer_ms)
+
+
+def _lock(row: Invocation, storage: TableReader) -> Cause:
+    group = t.object_group(row.target.service, row.target.key or "")
+    lock = storage.get(t.LOCKS, b"", group)
+    assert lock is not None, "an object with an inbox is locked"
+    before = row.inbox_sequence - lock.first
+    if before and lock.waiting != lock.last - lock.first + 1:  # Calls have left from the middle of the inbox.
+        earlier = storage.scan(t.INBOX, group, limit=min(before, INBOX_COUNTED_MAX))
+        before = sum(int.from_bytes(sub, "big") < row.inbox_sequence for sub, _ in earlier)
+    return _leading_to(Cause.OBJECT, row.status_ms, lock.holder, count=before)
+
+
+def _left_permits(row: Invocation, storage: TableReader) -> Iterator[Cause]:
+    """Yield what keeps the permits of a completed invocation from passing on."""
+    for _, left in storage.scan(t.LEFT_HOLDS, row.id, limit=PERMITS_MAX):
+        for callee in left.hold.callees:
+            yield _leading_to(Cause.PERMIT_KEPT_FOR_CALL, row.completed_ms, callee, limit=left.hold.name)
+        if has_threads(storage, row.id, left):
+            yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=left.hold.name)
+    retained = storage.scan(t.RETAINED_PERMITS, b"", row.id, PERMITS_MAX)
+    names = {name for sub, threads in retained if sub.startswith(row.id) for each in threads for name in each}
+    for name in sorted(names):
+        yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=name)
+
+
+# ---------------------------------------------------------------- running
+
+
+def _not_started(row: Invocation, attempt: Attempt | None) -> Cause:
+    if attempt is None:
+        return Cause(kind=Cause.STARTING, since_ms=row.status_ms)
+    if attempt.phase is Phase.QUEUED:
+        return Cause(kind=Cause.NO_SLOT, since_ms=row.status_ms)
+    if (resolved := attempt.resolved) is None:
+        return Cause(kind=Cause.LARGE_STATE, since_ms=row.status_ms)
+    where = resolved.deployment
+    cause = Cause(kind=Cause.NO_SESSION, since_ms=row.status_ms, deployment_id=where.id, address=where.address)
+    return _with_failure(cause, row) if row.retry_count else cause
+
+
+def _running(row: Invocation, storage: TableReader, signals: protocol_pb2.Future | None) -> Iterator[Cause]:
+    """Yield the causes for an attempt at its endpoint. ``signals`` are those that its handler reports awaiting."""
+    if row.pause_requested:
+        yield Cause(kind=Cause.PAUSING, since_ms=row.modified_ms)
+    awaited = open_commands(row, storage, frames_max=row.journal_length)
+    reported = signals or protocol_pb2.Future()
+    yield from _signals(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)
+    if not (awaited or reported.waiting_signals or reported.waiting_named_signals):
+        yield Cause(kind=Cause.RUNNING, since_ms=row.status_ms, deployment_id=row.deployment)
+    waits = {step.step: step for step in row.steps if step.waits_since_ms}
+    failures = {step.step: step for step in row.failed_steps if step.failures}
+    for number, command in awaited.items():
+        name = command.shown.name
+        if number in failures:
+            yield _failed_step(row, name, failures[number])
+        if step := waits.get(number):
+            since = step.waits_since_ms
+            yield Cause(kind=Cause.STEP_PERMIT, since_ms=since, limit=step.name, name=name, number=step.weight)
+        elif number not in failures:
+            yield _command(row, storage, command)
+
+
+def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:
+    cause = Cause(kind=Cause.STEP_RETRY, since_ms=step.since_ms, name=name, count=step.failures)
+    is_last = row.last_failure is not None and row.last_failure.related_name == name
+    return _with_failure(cause, row) if is_last else cause
+
+
+# ---------------------------------------------------------------- what handlers wait for
+
+
+def _suspension(row: Invocation, storage: TableReader, waiting: Waiting) -> Iterator[Cause]:
+    found = open_commands(row, storage, frozenset(waiting.completions), frames_max=row.journal_length)
+    for number in waiting.completions:
+        if number in found:
+            yield _command(row, storage, found[number])
+        else:
+            yield Cause(kind=Cause.COMPLETION, since_ms=row.status_ms, number=number)
+    yield from _signals(row, row.status_ms, waiting.signals, waiting.named_signals)
+
+
+def _signals(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iterable[str]) -> Iterator[Cause]:
+    for index in numbers:
+        if index >= SIGNAL_FIRST_AWAKEABLE:
+            yield Cause(kind=Cause.AWAKEABLE, since_ms=since_ms, name=encode_awakeable_id(row.id, index))
+        elif index != SIGNAL_CANCEL:
+            yield Cause(kind=Cause.NUMBERED_SIGNAL, since_ms=since_ms, number=index)
+    for name in names:
+        if name == UPDATE_SIGNAL:
+            yield Cause(kind=Cause.UPDATES, since_ms=since_ms)
+        else:
+            yield Cause(kind=Cause.SIGNAL, since_ms=since_ms, name=name)
+
+
+def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
+    since, shown = command.appended_ms, command.shown
+    match command.code:
+        case MessageType.SLEEP:
+            sleep = protocol_pb2.SleepCommandMessage.FromString(command.body)
+            return Cause(kind=Cause.SLEEP, since_ms=since, at_ms=sleep.wake_up_time)
+        case MessageType.CALL:
+            call = protocol_pb2.CallCommandMessage.FromString(command.body)
+            callee = callee_of(storage, row.id, call.invocation_id_notification_idx) or b""
+            cause = _leading_to(Cause.CALL, since, callee)
+            cause.service, cause.handler, cause.key = call.service_name, call.handler_name, call.key
+            cause.detail = shortened(format_payload(call.parameter))
+            return cause
+        case MessageType.ATTACH_INVOCATION:
+            attach = protocol_pb2.AttachInvocationCommandMessage.FromString(command.body)
+            cause = _leading_to(
+                Cause.RESULT, since, attached_id("AttachInvocation", attach, namespace_of(row.target.service))
+            )
+            cause.awaited = shown.detail
+            return cause
+        case MessageType.ACQUIRE_PERMIT:
+            holds = ((each.name, each.expires_ms) for each in row.holds if each.number == shown.completion_id)
+            limit, expires_ms = next(holds, (shown.name, 0))
+            return Cause(kind=Cause.HOLD_PERMIT, since_ms=since, limit=limit, at_ms=expires_ms)
+        case MessageType.GET_PROMISE:
+            return Cause(kind=Cause.PROMISE, since_ms=since, name=shown.detail)
+        case MessageType.AWAIT_EVENT:
+            wait = protocol_pb2.AwaitEventCommandMessage.FromString(command.body)
+            kind = Cause.PRIVATE_EVENT if row.is_private else Cause.EVENT
+            return Cause(kind=kind, since_ms=since, name=wait.event, key=wait.key, awaited=shown.detail)
+        case MessageType.RUN:
+            progress, at_ms = step_progress(row, storage, shown.completion_id) or ("", 0)
+            return Cause(kind=Cause.STEP, since_ms=since, name=shown.name, detail=progress, at_ms=at_ms)
+        case _:
+            return Cause(kind=Cause.OTHER_PARTITION, since_ms=since, detail=shown.detail)

@@ -1,0 +1,40 @@
+"""The admin operations that follow waits. They run on the node that received the request, which knows the token."""
+
+from __future__ import annotations
+
+from holdfast_cluster.admin.access import restrictions
+from holdfast_cluster.admin.invocations.steering import decode_id
+from holdfast_cluster.admin.operations import operation
+from holdfast_cluster.admin.served_node import ServedNode
+from holdfast_cluster.admin.waits.calls import list_calls
+from holdfast_cluster.admin.waits.explanation import explain, for_earlier_release
+from holdfast_cluster.admin.waits.graph import WaitGraph
+from holdfast_cluster.admin.waits.inquiry import inquiry_at
+from holdfast_cluster.core.security.caller import ANYONE, Caller
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_proto import admin_pb2 as pb
+
+
+class WaitRpcs:
+    """A base class of the servicer."""
+
+    _node: ServedNode
+
+    @operation(Permission.READ, restriction=restrictions.in_implementation, rest="GET /invocations/{invocation=id}/why")
+    async def ExplainInvocation(self, request: pb.InvocationRequest, caller: Caller) -> pb.Explanation:
+        """Explain what an invocation waits for, and what would unblock it."""
+        graph = WaitGraph(inquiry_at(self._node), caller.covers)
+        return await explain(graph, decode_id(request.id), sees_payloads=caller.payloads)
+
+    @operation(
+        Permission.READ, restriction=restrictions.in_implementation, rest="GET /invocations/{invocation=id}/calls"
+    )
+    async def ListCalls(self, request: pb.ListCallsRequest, caller: Caller) -> pb.ListCallsResponse:
+        """List the calls that an invocation has made, and count them by state."""
+        return await list_calls(WaitGraph(inquiry_at(self._node), caller.covers), decode_id(request.id), request)
+
+    async def explain_to_earlier_release(self, request: bytes) -> bytes:
+        """Serve a node that forwards ExplainInvocation to the leader, and applies the token's restrictions itself."""
+        invocation_id = decode_id(pb.InvocationRequest.FromString(request).id)
+        graph = WaitGraph(inquiry_at(self._node), ANYONE.covers)
+        return for_earlier_release(await explain(graph, invocation_id, sees_payloads=False)).SerializeToString()

@@ -1,1 +1,0 @@
-"""The operations with which operators inspect and change a cluster; `servicer` declares all of them."""

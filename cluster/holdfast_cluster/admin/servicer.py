@@ -105,7 +105,6 @@ from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_cluster.core.security.guards import grpc_caller
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import LogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -117,6 +116,7 @@ from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
 from holdfast_proto.namespaces import NAMESPACE_HEADER
+from holdfast_proto.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -31,13 +31,13 @@ from typing import NamedTuple
 import msgspec
 
 from holdfast_cluster.core.routing.ingress_error import AT_QUOTA
-from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
 from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.wall_clock import wall_clock_ms
 
 CYCLE_SECONDS = 0.03
 """The budget shrinks if requests were held for more CPU time than this before a batch, and grows otherwise. Elapsed

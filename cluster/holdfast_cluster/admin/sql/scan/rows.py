@@ -42,7 +42,6 @@ from holdfast_cluster.admin.sql.scan.invocation_columns import (
 from holdfast_cluster.admin.sql.scan.journal_columns import EVENT_COLUMNS, JOURNAL_COLUMNS
 from holdfast_cluster.admin.sql.scan.table import PartitionView, Read, SqlTable
 from holdfast_cluster.admin.sql.scan.values import signed, signed_key_of, time_text, utf8_text
-from holdfast_log.runtime.wall_clock import wall_clock_ms
 from holdfast_partition_processor.catalog.flow_rules import format_rate
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.objects import lists
@@ -51,6 +50,7 @@ from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import local_name
+from holdfast_proto.wall_clock import wall_clock_ms
 
 
 def _next_since(part: PartitionView, row: tuple[bytes, LimitState]) -> str | None:

@@ -24,6 +24,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from holdfast_proto.wall_clock import wall_clock_ms
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.process_usage import private_mib
@@ -144,7 +146,7 @@ async def make(node: Node, numbers: range, due_ms: int) -> None:
 
 def unplanned(node: Node) -> bool:
     """Whether there is a schedule whose next due time is not known yet: its timer is due."""
-    now = time.time_ns() // 1_000_000
+    now = wall_clock_ms()
     timers = (next(iter(each.storage.scan(t.TIMERS, b"", limit=1)), None) for each in node.processors.values())
     return any(first is not None and int.from_bytes(first[0][:8], "big") <= now for first in timers)
 

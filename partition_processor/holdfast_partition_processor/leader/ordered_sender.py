@@ -24,6 +24,7 @@ from typing import Protocol
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.tables.overlay import approximate_bytes
+from holdfast_proto.back_off import BackOff
 
 RETRY_SECONDS_MIN = 0.02
 RETRY_SECONDS_MAX = 1.0
@@ -78,7 +79,7 @@ class OrderedSender:
         self._in_flight_bytes = 0
         self._epoch = 0  # Counts failures. Outcomes of messages that were sent in an earlier epoch are ignored.
         self._retry: asyncio.TimerHandle | None = None
-        self._retry_seconds = RETRY_SECONDS_MIN
+        self._back_off = BackOff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
         self._closed = False
 
     def send(self, ingest: Ingest) -> None:
@@ -130,7 +131,8 @@ class OrderedSender:
         size = self._in_flight.pop(sequence)[1]
         self._in_flight_bytes -= size
         self.durable_bytes += size
-        self._retry_seconds = RETRY_SECONDS_MIN
+        if self._back_off.pauses:
+            self._back_off.reset()
         self._window = min(2 * self._window, self._window_max)
         self.acknowledged = next(iter(self._in_flight.values()))[0] if self._in_flight else self._last_sent
         self._on_durable(sequence)
@@ -144,8 +146,7 @@ class OrderedSender:
         self._in_flight, self._in_flight_bytes, self._window = OrderedDict(), 0, 1
         self._last_sent = self.acknowledged
         self._is_behind = True
-        self._retry = asyncio.get_running_loop().call_later(self._retry_seconds, self._retry_now)
-        self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+        self._retry = asyncio.get_running_loop().call_later(self._back_off.next_pause(), self._retry_now)
         if self._on_failure is not None:
             self._on_failure()
 

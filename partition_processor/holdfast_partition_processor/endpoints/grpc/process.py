@@ -8,8 +8,8 @@ import random
 from typing import Protocol
 
 from holdfast_partition_processor.endpoints.address import SLOW_KEEPALIVE_MS, ProcessAddress
-from holdfast_partition_processor.endpoints.back_off import reconnect_pause_s
 from holdfast_partition_processor.endpoints.grpc.session import EndpointSession, SessionFailed, SessionOptions
+from holdfast_proto.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class EndpointProcess:
         self._connecting: asyncio.Task[None] | None = None
         self._live: set[EndpointSession] = set()  # the session, and those that used up their ids but still have streams
         self._releasing: set[asyncio.Task[None]] = set()
-        self._failures = 0  # in a row
+        self._back_off = BackOff(options.back_off_initial_s, options.back_off_max_s)
         self._keepalive_ms = options.keepalive_ms
         self._not_before = 0.0  # loop time of the next connection attempt
         self._warn_not_before = 0.0  # loop time of the next warning about a proxy
@@ -112,12 +112,7 @@ class EndpointProcess:
         self._owner.on_up(self)
 
     def _count_failure(self) -> None:
-        options = self._options
-        pause = reconnect_pause_s(
-            self._failures, self._rng, initial_s=options.back_off_initial_s, max_s=options.back_off_max_s
-        )
-        self._failures += 1
-        self._not_before = self._loop.time() + pause
+        self._not_before = self._loop.time() + self._back_off.next_pause(jitter=self._rng.uniform(0.5, 1.5))
 
     def _on_session_end(self, session: EndpointSession, message: str) -> None:
         if session.proxy_suspected and self._loop.time() >= self._warn_not_before:
@@ -130,7 +125,7 @@ class EndpointProcess:
             advice = "set grpc.http2.min_ping_interval_without_data_ms there, or a dead connection is found late"
             logger.warning("endpoint %s does not allow keepalive pings; %s", self.place.name, advice)
         if self._loop.time() - session.started_at >= self._options.proven_after_s:
-            self._failures = 0
+            self._back_off.reset()
         else:
             self._count_failure()
         self._live.discard(session)

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_proto.session import Limits, Session, SessionViolation, StreamUser
 from holdfast_proto.text import one_line
+from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import HEARTBEAT_SECONDS, RECONNECT_SECONDS_MAX
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ class WorkerSession:
         self.relay = relay
         self.mux = Session(pool.limits, pool.node, wake, self._on_capacity)
         self.mux.on_drain = self._on_drain
-        self.connected_at_ms = time.time_ns() // 1_000_000
+        self.connected_at_ms = wall_clock_ms()
         self.ended: str | None = None
         """Why the session has ended; None while it is up."""
         self._pool = pool

@@ -21,10 +21,10 @@ from typing import Protocol, cast
 
 import msgspec
 
-from holdfast_partition_processor.endpoints.back_off import reconnect_pause_s
 from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.endpoints.http.uri import Uri
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Settings, StreamLost, request_block
 from holdfast_proto.http2.headers import Fields
 
@@ -194,7 +194,7 @@ class Origin:
         self._links: list[OwnLink] = []
         self._waiting: deque[LinkUser] = deque()
         self._connecting: set[asyncio.Task[None]] = set()
-        self._failures = 0  # in a row
+        self._back_off = BackOff(options.back_off_initial_s, options.back_off_max_s)
         self._not_before = 0.0  # loop time of the next connection attempt
         self._idle: asyncio.TimerHandle | None = None
         self._seen: dict[OwnLink, int] = {}  # each link's request count at the last idle check
@@ -257,21 +257,14 @@ class Origin:
                 link = await self._dial()
         except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
             reason = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
-            pause = reconnect_pause_s(
-                self._failures,
-                self._rng,
-                initial_s=self._options.back_off_initial_s,
-                max_s=self._options.back_off_max_s,
-            )
-            self._failures += 1
-            self._not_before = self._loop.time() + pause
+            self._not_before = self._loop.time() + self._back_off.next_pause(jitter=self._rng.uniform(0.5, 1.5))
             self._fail_waiters(f"{self._uri} can't be reached: {reason}")
             return
         except Exception:  # Even after a bug of ours, queued requests must not wait forever.
             logger.exception("connecting to %s failed", self._uri)
             self._fail_waiters(f"{self._uri} can't be reached; see the node's log")
             return
-        self._failures = 0
+        self._back_off.reset()
         self._links.append(link)
         if self._idle is None:
             self._watch_idle()

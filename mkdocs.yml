@@ -109,7 +109,9 @@ nav:
       - flow-rules.md
       - deployment-rules.md
       - integration-rules.md
+      - invocation-rules.md
       - cluster-rules.md
+      - backup-rules.md
       - access-rules.md
       - api.md
       - commands.md

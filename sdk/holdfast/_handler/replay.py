@@ -19,6 +19,7 @@ from holdfast._handler.attempt import Attempt
 from holdfast._handler.diagnostics.failure import FailureLog
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.environment import AttemptEnvironment
+from holdfast._handler.journal.draws import may_have_shifted
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mismatch import describe
 from holdfast._handler.journal.rules import TASK_RULES
@@ -216,17 +217,18 @@ class TracedJournal(Journal):
         recorded = super().command(code, message, mark=mark, value=value)
         if recorded is not None:
             if code == MessageType.RUN:
-                self._compare_draws(line, recorded, draws)
+                self._compare_draws(recorded, draws)
             line.result = self._result(COMMAND_MESSAGES[code].FromString(recorded))
         elif self.first_new is None:
             self.first_new = line
         return recorded
 
-    def _compare_draws(self, line: Line, recorded: bytes, draws: bytes) -> None:
+    def _compare_draws(self, recorded: bytes, draws: bytes) -> None:
         """Raise JournalMismatch if the step was issued with other random values than it is now."""
         if not protocol_pb2.IssuedAt.FromString(recorded).draws:
             self.has_unrecorded_draws |= bool(protocol_pb2.IssuedAt.FromString(draws).draws) and self.rules < TASK_RULES
-        self.check_draws(recorded, draws, line.where)
+        if may_have_shifted(recorded, draws):
+            raise self.stop_for_draws(recorded)
 
     def _result(self, recorded: Any) -> str:
         """Describe a command's recorded result: empty if it is pending, "done" if the command has no result."""

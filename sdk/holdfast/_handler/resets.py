@@ -30,6 +30,10 @@ class Reference(msgspec.Struct, gc=False):
 class References(dict[bytes, Reference]):
     """The references of one attempt, by their digits."""
 
+    def unused(self, passed: list[bytes]) -> list[bytes]:
+        """Return those of ``passed`` that no command has got."""
+        return [each for each in passed if not self[each].first_user]
+
     def give_to_step(self, passed: list[bytes], position: int) -> bytes:
         """Note the references that the command after ``position`` gets, and return the mark for it."""
         given = [self[each] for each in passed]

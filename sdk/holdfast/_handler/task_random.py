@@ -12,9 +12,9 @@ keeps using the main task's generator and counter.
 from __future__ import annotations
 
 from hashlib import blake2b
-from random import Random
 from typing import Any
 
+from holdfast._handler.journal.draws import CountingRandom
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.tasks import DurableTask, NamedTask
@@ -34,10 +34,10 @@ class TaskGenerators:
         self._unclaimed: dict[str, None] = {}  # Markers that replay has passed and no task has taken, oldest first.
         self._awakeables: set[int] = set()
 
-    def random(self, task: DurableTask[Any] | NamedTask) -> Random | None:
+    def random(self, task: DurableTask[Any] | NamedTask) -> CountingRandom | None:
         """Return a new generator for the task, or None if it shares that of the main task."""
         seed = self._seed_of(task)
-        return Random(seed) if seed else None
+        return CountingRandom(seed, self._journal) if seed else None
 
     def awakeable_index(self, task: DurableTask[Any] | NamedTask, reset: int) -> int | None:
         """Return an unused index for the task's next awakeable, or None if it shares the main task's counter.

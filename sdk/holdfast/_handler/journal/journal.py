@@ -126,6 +126,7 @@ class Journal:
         "commands_left",
         "delivered",
         "failure",
+        "has_stray_draws",
         "invocation_id",
         "known_left",
         "notifications",
@@ -187,6 +188,8 @@ class Journal:
         self._passed_patches: list[str] | None = None  # see `take_passed_patches`
         self.annotation = b""
         """Encoded fields of `IssuedAt` that are added to each new command, for a later reset."""
+        self.has_stray_draws = False
+        """Whether a random value was drawn outside the handler, as in a step; see `draws`."""
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
@@ -300,8 +303,8 @@ class Journal:
         """Issue a command, which may already be encoded. Return its recorded body on replay, or None if it is new.
 
         ``place`` overrides the source location. Without it, the handler's current line is searched for on the stack,
-        skipping ``depth`` callers, which must be SDK frames. For ``mark`` and ``draws``, see `step_identity` and
-        `resets`. ``value`` is what the command's payload was encoded from, see `same`.
+        skipping ``depth`` callers, which must be SDK frames. For ``mark`` and ``draws``, see `step_identity`,
+        `draws` and `resets`. ``value`` is what the command's payload was encoded from, see `same`.
         """
         if self.owner != get_ident():
             raise self._refusal()
@@ -367,13 +370,11 @@ class Journal:
             text = explain_moved_step(self.invocation_id, position, step, difference, caller())
             raise self._stop(text, (position, MessageType.RUN, step))
 
-    def check_draws(self, recorded: bytes, draws: bytes, where: str = "") -> None:
-        """Raise JournalMismatch if the step that was just replayed had other random values when it was recorded."""
-        before = IssuedAt.FromString(recorded).draws
-        if before and before != IssuedAt.FromString(draws).draws:
-            position, step = self._position - 1, describe(MessageType.RUN, recorded)
-            text = explain_other_draws(self.invocation_id, position, step, where or caller())
-            raise self._stop(text, (position, MessageType.RUN, step))
+    def stop_for_draws(self, recorded: bytes) -> JournalMismatch:
+        """End the attempt because the step that was just replayed had other random values when it was recorded."""
+        position, step = self.command_index - 1, describe(MessageType.RUN, recorded)
+        text = explain_other_draws(self.invocation_id, position, step, caller())
+        return self._stop(text, (position, MessageType.RUN, step))
 
     def peek(self) -> tuple[int, bytes] | None:
         """Return the type and body of the next recorded command, or None if all have been replayed."""

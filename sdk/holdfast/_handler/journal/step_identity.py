@@ -9,24 +9,19 @@ is a mismatch only when it shows that a step has moved::
 
 Only plain data counts. Any other argument, such as a client, counts as a constant. Small arguments are encoded whole,
 which takes no loop in Python. Of large ones only a sample is taken, so that the cost does not grow with their size.
-
-Once a handler has drawn random values, its steps also carry `IssuedAt.draws`. Those values follow from their position,
-so changed code may get other ones for the same purpose. The field is compared by a check (see `replay`), and after a
-reset.
 """
 
 from __future__ import annotations
 
 import dis
 import re
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from itertools import chain, islice
-from random import Random
 from types import CodeType, FunctionType, MethodType, NoneType
 from typing import Any, cast
 from uuid import UUID
@@ -50,7 +45,6 @@ IDENTITY_CHARACTERS_MAX = 100
 """A longer identity is recorded as its start and a hash."""
 _IDENTITY, _ARGUMENTS = b"i", b"a"
 _ARGUMENTS_PREFIX = IssuedAt(step=_ARGUMENTS + bytes(4)).SerializeToString()[:-4]
-_DRAWS_PREFIX = IssuedAt(draws=bytes(4)).SerializeToString()[:-4]
 _REFERENCE = re.compile(rb"[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}|sign_1[\w-]+")
 _NUMBERS = frozenset((int, float, bool))
 _SHOWN_AS_TEXT = (UUID, Decimal, date, time, timedelta)
@@ -112,12 +106,6 @@ def _unless_generated(references: Container[bytes], passed: list[bytes] | None, 
             passed.append(digits)
         return b""
     return b"" if text.startswith(b"sign_1") else text
-
-
-def draws_field(generators: Iterable[Random], passed: list[bytes]) -> bytes:
-    """Return the encoded checksum of how far the generators have advanced, and of the UUIDs that a step gets."""
-    positions = [generator.getstate()[1][-1] for generator in generators]
-    return _DRAWS_PREFIX + crc32(ascii(positions).encode() + b"".join(dict.fromkeys(passed))).to_bytes(4)
 
 
 def _field_values(value: object) -> list[object]:

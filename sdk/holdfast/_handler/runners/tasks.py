@@ -18,12 +18,12 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from hashlib import blake2b
-from random import Random
 from types import TracebackType
 from typing import Any, TypeVar, cast
 
 import msgspec
 
+from holdfast._handler.journal.draws import CountingRandom
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
 from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit, wrap_timeouts
@@ -112,7 +112,7 @@ class NamedTask(msgspec.Struct, eq=False):
 
     path: int
     seed: str | None
-    random: Random | None = None
+    random: CountingRandom | None = None
     awakeable_draws: int = 0
 
     @staticmethod
@@ -138,7 +138,7 @@ class DurableTask(asyncio.Task[T]):
     seed: str | None = None
     """Set by `TaskGenerators` at the task's first draw; empty if the task shares the values of the main task."""
     awakeable_draws = 0
-    random: Random | None = None
+    random: CountingRandom | None = None
     """The task's generator for ``ctx.random``, from its first use on."""
     serial = 0
     """Orders the tasks of an invocation by their creation; 0 is the handler's main task."""

@@ -108,11 +108,15 @@ nav:
       - handler-rules.md
       - flow-rules.md
       - deployment-rules.md
-      - integration-rules.md
+      - agent-rules.md
+      - django-rules.md
+      - source-rules.md
+      - mcp-rules.md
       - invocation-rules.md
       - cluster-rules.md
       - backup-rules.md
       - access-rules.md
+      - restate.md
       - api.md
       - commands.md
       - settings.md

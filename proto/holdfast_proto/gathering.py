@@ -10,6 +10,8 @@ from holdfast_proto.quantity import DURATION_MS_MAX
 
 GATHER = "holdfast.gather"
 """The metadata key of a handler whose value is `GatherOptions`, as JSON."""
+PER_ALL = "all"
+"""The value of ``per`` with which all calls of a service's handler supersede each other."""
 SUPERSEDED_CODE, SUPERSEDED_KEY = 409, "superseded_by"
 """The code of a call that a later one has replaced, and the key of its metadata that holds the later one's id."""
 BATCH_SIZE_MAX = 1_000
@@ -41,6 +43,7 @@ class GatherOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
             if not 0 <= value <= most:
                 raise ValueError(f"{name} must be from 1 to {most:,}, got {value}")
         waits = self.debounce_ms or self.batch
+        is_per_valid = "{" in self.per or self.per in ("", PER_ALL)
         for is_wrong, problem in (
             (self.max_wait_ms and not waits, "max_wait has no effect without debounce or batch"),
             (self.batch_bytes and not self.batch, "batch_bytes has no effect without batch"),
@@ -48,10 +51,21 @@ class GatherOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
             (self.batch and self.cancel_running, "cancel_running would discard the items of a running batch"),
             (self.batch and not self.max_wait_ms, "batch needs max_wait, or a batch that never fills would never run"),
             (0 < self.max_wait_ms < self.debounce_ms, "max_wait is shorter than debounce, which then has no effect"),
-            (self.per and "{" not in self.per, f"per must be a template, as in '{{input.id}}', got {self.per!r}"),
+            (not is_per_valid, f"per must be a template, as in '{{input.id}}', or {PER_ALL!r}, got {self.per!r}"),
         ):
             if is_wrong:
                 raise ValueError(problem)
+
+    def check_per(self, *, is_keyed: bool, is_subscriber: bool) -> None:
+        """Raise ValueError unless ``per``, an object's key or an event's key says which calls supersede each other."""
+        if is_keyed and self.per == PER_ALL:
+            raise ValueError(f'per="{PER_ALL}" is for services; the keys of an object are always separate')
+        if not (self.per or self.batch or is_keyed or is_subscriber):
+            raise ValueError(
+                f"{'debounce' if self.debounce_ms else 'cancel_running'} needs per, or one customer's call would "
+                f'supersede another\'s; write per="{{input.user}}" or the like, or per="{PER_ALL}" if only the last '
+                "of all calls should run"
+            )
 
     def check_time_limit(self, name: str, limit_ms: int) -> None:
         """Raise ValueError if the option ``name``, an expiry or a deadline, could end a call during its usual wait."""

@@ -27,7 +27,7 @@ async def deliver(ctx: Context, names: list[str]) -> list[str]:
     return [f"{name} of {len(names)}" for name in names]
 
 
-@mail.handler(debounce="1h")
+@mail.handler(debounce="1h", per="all")
 async def digest(ctx: Context, name: str) -> None: ...
 
 

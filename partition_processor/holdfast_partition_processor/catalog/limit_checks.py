@@ -21,6 +21,7 @@ from holdfast_partition_processor.catalog.flow_rules import (
     stored_declared,
 )
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
+from holdfast_proto.events import SUBSCRIPTIONS
 
 
 def check_limits(services: Sequence[Service]) -> None:
@@ -52,10 +53,17 @@ def check_gatherings(services: Sequence[Service], *, has_own_sdk: bool) -> None:
             raise BadFlow(f"{service.name}: debounce, batch and cancel_running are options of a single handler")
         for handler in service.handlers:
             options, path = stored_declared(handler.metadata).gather, f"{service.name}/{handler.name}"
-            if options is not None and handler.type is HandlerType.WORKFLOW_RUN:
+            if options is None:
+                continue
+            if handler.type is HandlerType.WORKFLOW_RUN:
                 raise BadFlow(f"{path} runs once per key, so it has no calls to debounce, batch or cancel")
-            if options is not None and options.batch and not has_own_sdk:
+            if options.batch and not has_own_sdk:
                 raise BadFlow(f"{path}: only the holdfast SDK can read a batch")
+            try:
+                is_subscriber = SUBSCRIPTIONS in dict(handler.metadata)
+                options.check_per(is_keyed=handler.type is not HandlerType.SERVICE, is_subscriber=is_subscriber)
+            except ValueError as error:
+                raise BadFlow(f"{path}: {error}") from None
 
 
 def conflict_notes(catalog: Catalog, planned: Deployment) -> Iterator[str]:

@@ -32,9 +32,9 @@ async def total(ctx: Context, owner: str, lines: list[Line]) -> str:
     return str(sum(line.price for line in lines))
 
 
-carts.handler(name="debounced", debounce=5)(total)
-carts.handler(name="cancelling", cancel_running=True)(total)
-carts.handler(name="hidden", debounce=5, private=True)(total)
+carts.handler(name="debounced", debounce=5, per="all")(total)
+carts.handler(name="cancelling", cancel_running=True, per="all")(total)
+carts.handler(name="hidden", debounce=5, per="all", private=True)(total)
 carts.handler(name="plain")(total)
 
 

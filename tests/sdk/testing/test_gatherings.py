@@ -63,7 +63,7 @@ async def index(ctx: Context, page: str, text: str, seconds: int = 0) -> str:
     return text
 
 
-@app.handler(cancel_running=True, on_failure=failed)
+@app.handler(cancel_running=True, per="all", on_failure=failed)
 async def build(ctx: Context, name: str) -> str:
     try:
         await ctx.run(note, f"start {name}")
@@ -210,7 +210,7 @@ async def test_a_waiting_call_is_not_overtaken_after_its_option_has_changed(opti
 async def test_a_run_that_would_wait_for_its_own_successor_is_told_so() -> None:
     service = Service("recursive")
 
-    @service.handler(debounce="1s")
+    @service.handler(debounce="1s", per="all")
     async def again(ctx: Context) -> None:
         await ctx.call(again)
 
@@ -261,7 +261,7 @@ async def test_a_run_that_backs_off_is_cancelled_too() -> None:
         if name == "old":
             raise ConnectionError("down")
 
-    @service.handler(cancel_running=True, retry=RetryPolicy(initial_interval="1h", max_interval="1h"))
+    @service.handler(cancel_running=True, per="all", retry=RetryPolicy(initial_interval="1h", max_interval="1h"))
     async def work(ctx: Context, name: str) -> None:
         await ctx.run(attempt, name)
 
@@ -281,11 +281,11 @@ async def test_the_new_run_waits_for_the_thread_of_a_cancelled_step(name: str) -
         assert name != "old" or gate.wait(60)
         note(f"end {name}")
 
-    @service.handler(cancel_running=True)
+    @service.handler(cancel_running=True, per="all")
     async def in_a_task(ctx: Context, name: str) -> None:
         await ctx.run(write, name)
 
-    @service.handler(cancel_running=True)
+    @service.handler(cancel_running=True, per="all")
     def in_a_thread(ctx: Context, name: str) -> None:
         ctx.run(write, name).result()
 
@@ -310,7 +310,7 @@ async def test_the_new_run_waits_for_the_thread_of_a_killed_one(options: dict[st
         assert name != "old" or gate.wait(60)
         note(f"end {name}")
 
-    @service.handler(**options)
+    @service.handler(per="all", **options)
     async def work(ctx: Context, name: str) -> None:
         await ctx.run(write, name)
 
@@ -341,7 +341,7 @@ async def test_a_cancelled_async_step_is_stopped_and_a_cancelled_callee_is_await
     async def child(ctx: Context, name: str) -> str:
         return await build(ctx, name)
 
-    @service.handler(cancel_running=True)
+    @service.handler(cancel_running=True, per="all")
     async def parent(ctx: Context, name: str) -> None:
         await asyncio.gather(ctx.call(child, name), ctx.run(hang, name))
 
@@ -731,6 +731,8 @@ async def test_resets_never_repeat_both_a_batch_and_its_items() -> None:
         ({"debounce": "5s", "expires": "5s"}, "expires must be longer"),
         ({"debounce": "5s", "per": "user"}, "must be a template"),
         ({"debounce": "5s", "batch_bytes": 5}, "without batch"),
+        ({"debounce": "5s"}, 'per="all"'),
+        ({"cancel_running": True}, 'per="all"'),
         ({"max_wait": "5s"}, "no effect"),
         ({"per": "{input}"}, "no effect"),
         ({"cancel_running": "{input}"}, "True or False"),
@@ -762,6 +764,33 @@ def test_options_that_contradict_the_kind_of_handler_are_refused() -> None:
         Workflow("refused").main(debounce="1s")(run)
     with pytest.raises(DefinitionError, match="single handler"):
         Service("refused", cancel_running=True)
+    with pytest.raises(DefinitionError, match="always separate"):
+        VirtualObject("refused").handler(debounce="1s", per="all")(read.definition.function)
+
+
+async def test_the_node_refuses_a_debounce_without_per_in_the_metadata_of_any_sdk() -> None:
+    service = Service("refused")
+
+    @service.handler(metadata={"holdfast.gather": '{"debounce_ms": 5000}'})
+    async def handler(ctx: Context, user: str) -> None: ...
+
+    with pytest.raises(Exception, match='per="all"'):
+        async with Engine([service]):
+            pass
+
+
+async def test_direct_calls_to_a_subscriber_without_per_need_an_event_key() -> None:
+    service = Service("subscriber")
+
+    @service.handler(on=Event("edited", str), debounce="1s")
+    async def echo(ctx: Context, user: str) -> str:
+        return user
+
+    async with Engine([service]) as engine:
+        with pytest.raises(IngressError, match="x-holdfast-event-key"):
+            await engine.send(echo, "a")
+        calls = [await engine.options(headers={"x-holdfast-event-key": user}).send(echo, user) for user in "ab"]
+        assert await outcomes(calls) == ["a", "b"]
 
 
 @pytest.mark.parametrize(("per", "problem"), [("{key}", "no key"), ("{input.user}", "no members"), ("{x}", "placeh")])

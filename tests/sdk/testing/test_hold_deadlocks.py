@@ -41,7 +41,7 @@ async def exclusive(ctx: ObjectContext, how: str, size: int) -> None:
     await needs_permit(ctx, how, size)
 
 
-@jobs.handler(debounce=1)
+@jobs.handler(debounce=1, per="all")
 async def debounced(ctx: Context, how: str, size: int) -> None:
     await needs_permit(ctx, how, size)
 

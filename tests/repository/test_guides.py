@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from types import ModuleType
+from uuid import UUID
 
 import pytest
 
@@ -72,6 +73,7 @@ async def test_time() -> None:
         started = engine.now
         await engine.call(page.remind, "Ada")
         assert engine.now - started >= timedelta(days=3)
+        assert await engine.call(page.await_review) == "no review"
 
 
 async def test_awakeables(capsys: pytest.CaptureFixture[str]) -> None:
@@ -116,12 +118,81 @@ async def test_long_lives() -> None:
         assert await agent.result() == ["Bees", "Kelp", "Tides"]
 
 
-async def test_types_and_interceptors() -> None:
+async def test_types() -> None:
     page = load("types.md")
-    async with Engine([page.orders], interceptors=[load("interceptors.md").Tenants()]) as engine:
-        assert await engine.call(page.total, [page.Order("a", 3)], headers={"x-tenant": "ada"}) == 3
+    async with Engine([page.orders]) as engine:
+        assert await engine.call(page.total, [page.Order("a", 3)]) == 3
+
+
+async def test_interceptors(capsys: pytest.CaptureFixture[str]) -> None:
+    page = load("interceptors.md")
+    async with Engine([page.orders]) as engine:
+        assert await engine.call(page.label, "tea", headers={"x-tenant": "ada"}) == "TEA"
         with pytest.raises(TerminalError, match="x-tenant"):
-            await engine.call(page.total, [])
+            await engine.call(page.label, "tea")
+    assert capsys.readouterr().out == "running format\n"
+
+
+async def test_adapters(capsys: pytest.CaptureFixture[str]) -> None:
+    page = load("adapters.md")
+    async with Engine([page.agents]) as engine:
+        assert await engine.call(page.answer, " why? ") == "because"
+    assert capsys.readouterr().out == "asking why?\n"
+    assert await page.framework("why?", send=page.durable_request) == "because"
+
+
+async def test_schedules() -> None:
+    page = load("schedules.md")
+    async with Engine([page.reports], start=datetime(2026, 3, 27, tzinfo=UTC)) as engine:
+        await engine.advance("12h")
+        (run,) = [each async for each in engine.invocations(service=page.reports)]
+        assert await engine.attach(run.id) == "eu: report for 2026-03-27T06:00:00Z"
+
+
+async def test_limits() -> None:
+    page = load("limits.md")
+    async with Engine([page.agents]) as engine:
+        assert await engine.call(page.research, {"tenant": "ada", "topic": "kelp"}) == "all about kelp"
+        started = engine.now
+        flashing = [await engine.send(page.flash, image) for image in "abcd"]
+        assert {await each.result() for each in flashing} == {f"tested on bench {bench}" for bench in range(3)}
+        assert engine.now - started >= timedelta(minutes=20)
+
+
+async def test_versions(capsys: pytest.CaptureFixture[str]) -> None:
+    page = load("versions.md")
+    async with Engine([page.orders]) as engine:
+        await engine.call(page.fulfil, "o-17")
+    assert capsys.readouterr().out == "checking o-17\n"
+
+
+async def test_reset() -> None:
+    page = load("reset.md")
+    charged: list[UUID] = []
+    refunded: list[UUID] = []
+
+    def ship(order: str) -> None:
+        if not refunded:
+            raise TerminalError("no carrier")
+
+    vars(page).update(charge=charged.append, refund=refunded.append, ship=ship)
+    async with Engine([page.orders]) as engine:
+        with pytest.raises(TerminalError, match="no carrier"):
+            await engine.call(page.place["o-17"])
+        await engine.reset(page.place["o-17"])
+        await engine.attach(page.place["o-17"])
+    assert len(set(charged)) == 2
+    assert refunded == charged[:1]
+
+
+async def test_kafka(caplog: pytest.LogCaptureFixture) -> None:
+    page = load("kafka.md")
+    caplog.set_level("INFO")
+    async with Engine([page.account, page.letters]) as engine:
+        await engine.call(page.deposit["ada"], 5, headers={"kafka.offset": "7", "kafka.topic": "payments"})
+        await engine.call(page.dead, b"5", headers={"holdfast.refused": "no key"})
+    assert "record 7 of payments" in caplog.text
+    assert "rejected b'5': no key" in caplog.text
 
 
 async def test_webhooks() -> None:

@@ -63,6 +63,14 @@ class StepSearches:
         if not (has_choice or are_more_expected):
             self._sessions.open(address, attempt)
             return
+        self._begin(address, attempt)
+
+    def ask(self, address: str, attempt: Attempt) -> None:
+        """Do the same as `open`, but ask even a single process, so that `Attempt.steps_found` is set."""
+        attempt.record_search(steps_found=False)
+        self._begin(address, attempt)
+
+    def _begin(self, address: str, attempt: Attempt) -> None:
         search = self._searches[attempt] = _Search(address, attempt, self._now)
         if self._timer is None:
             self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
@@ -83,6 +91,7 @@ class StepSearches:
         if self._searches.get(search.attempt) is not search:
             return
         if has_steps and session.has_capacity and (session.drain_stays or not session.peer_is_draining):
+            search.attempt.record_search(steps_found=True)
             self._end(search, session.open)
         elif not search.unanswered:
             # The session may be failing, and it is still listed as connected while it notifies its streams.

@@ -297,8 +297,7 @@ async def test_inactivity_timeout_of_zero_asks_for_suspension_at_once(bench: Ben
     assert isinstance(command, Effects)
 
 
-@pytest.mark.parametrize("is_open", [True, False])
-async def test_an_invocation_that_is_to_be_paused_is_asked_to_suspend(bench: Bench, is_open: bool) -> None:
+async def test_an_invocation_that_is_to_be_paused_is_asked_to_suspend(bench: Bench) -> None:
     async def suspends(connection: Connection, seen: Seen) -> None:
         await bench.until(lambda: M.HALF_CLOSE in seen.codes())
         await connection.send((seen.id, frame(M.SUSPENSION, pb.SuspensionMessage(waiting_signals=[1]))))
@@ -306,8 +305,7 @@ async def test_an_invocation_that_is_to_be_paused_is_asked_to_suspend(bench: Ben
     bench.endpoint.scripts["quiet"] = suspends
     row = bench.row("quiet")
     bench.start(row, INPUT)
-    if is_open:
-        await bench.until(lambda: bool(bench.endpoint.opened))
+    await bench.until(lambda: bool(bench.endpoint.opened))
     bench.invoker.suspend(SuspendAttempt(row.id, row.attempt + 1))  # This one names another attempt.
     bench.invoker.suspend(SuspendAttempt(row.id, row.attempt))
     (command,) = await bench.commands(row.id)

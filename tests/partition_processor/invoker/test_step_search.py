@@ -61,6 +61,9 @@ class Search:
     def open(self, address, user):
         self.went_to.append("any")
 
+    def record_search(self, steps_found):
+        self.steps_found = steps_found
+
     def opened(self, stream):
         self.went_to.append(stream.session)
 

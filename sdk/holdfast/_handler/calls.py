@@ -18,7 +18,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.hold_blocks import HOLD_BLOCKS, open_blocks
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.named_references import check_call_of_batch
+from holdfast._handler.named_references import check_work_of_batch
 from holdfast._handler.named_target import NamedTarget
 from holdfast._handler.open_calls import SAGA_BLOCK, CalleeId, OpenCall, OpenCalls
 from holdfast._handler.runners.loop import current_task_path
@@ -95,6 +95,8 @@ class Calls(msgspec.Struct, eq=False):
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs)
+        if self._definition.takes_batches and definition.type is not HandlerType.WORKFLOW_RUN:
+            check_work_of_batch(self._invocation, idempotency_key, parameter)
         if handler.start is not None:
             headers = with_start(handler, headers)
         id_number, number = journal.completion_id(), journal.completion_id()
@@ -121,7 +123,7 @@ class Calls(msgspec.Struct, eq=False):
     ) -> Any:
         self._journal.check()
         message = pb.CallCommandMessage(
-            **target.fields(),
+            **self._fields_of(target, idempotency_key),
             idempotency_key=idempotency_key,
             headers=self.headers(headers),
             invocation_id_notification_idx=self._journal.completion_id(),
@@ -130,12 +132,18 @@ class Calls(msgspec.Struct, eq=False):
         )
         return self._issue_call(message, target.body, target.path, output, cancel_abandoned)
 
+    def _fields_of(self, target: NamedTarget, idempotency_key: str | None) -> dict[str, Any]:
+        fields = target.fields()
+        if self._definition.takes_batches:
+            check_work_of_batch(
+                self._invocation, idempotency_key, fields["parameter"], may_be_workflow=bool(target.key)
+            )
+        return fields
+
     def _issue_call(
         self, message: pb.CallCommandMessage, value: Any, path: str, output: Serde[Any], cancel_abandoned: bool | None
     ) -> Any:
         journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
-        if self._definition.takes_batches:
-            check_call_of_batch(message, self._invocation)
         if task := current_task_path():
             message.task = task
         if HOLD_BLOCKS.get():
@@ -224,6 +232,8 @@ class Calls(msgspec.Struct, eq=False):
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs)
+        if self._definition.takes_batches and definition.type is not HandlerType.WORKFLOW_RUN:
+            check_work_of_batch(self._invocation, idempotency_key, parameter)
         if handler.start is not None:
             if delay is not None:
                 raise UsageError(f"an update that starts its run takes no delay, in {caller()}")
@@ -247,7 +257,7 @@ class Calls(msgspec.Struct, eq=False):
     ) -> Sent:
         self._journal.check()
         message = pb.OneWayCallCommandMessage(
-            **target.fields(),
+            **self._fields_of(target, idempotency_key),
             invoke_time=self._invoke_time_ms(delay),
             idempotency_key=idempotency_key,
             headers=self.headers(headers),
@@ -256,8 +266,6 @@ class Calls(msgspec.Struct, eq=False):
         return self._issue_send(message, target.body)
 
     def _issue_send(self, message: pb.OneWayCallCommandMessage, value: Any) -> Sent:
-        if self._definition.takes_batches:
-            check_call_of_batch(message, self._invocation)
         if task := current_task_path():
             message.task = task
         references = self._invocation.references

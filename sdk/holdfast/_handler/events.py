@@ -21,8 +21,10 @@ from typing import Any
 import msgspec
 
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import SignalWaiter
+from holdfast._handler.named_references import check_work_of_batch
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import DurableFuture, Runner, SignalFuture
 from holdfast._handler.runners.thread_runner import BlockingSignalFuture, ThreadRunner
@@ -39,7 +41,9 @@ from holdfast_proto.quantity import format_duration
 class Events:
     """The events of one attempt."""
 
-    def __init__(self, journal: Journal, runner: Runner) -> None:
+    def __init__(self, journal: Journal, runner: Runner, *, batch: Invocation | None) -> None:
+        """``batch`` is the invocation, if its handler takes batches."""
+        self._batch = batch
         self._journal = journal
         self._runner = runner
         self._unread: dict[tuple[str, str], list[_Wait]] = {}  # The waits that are OPEN or ANSWERED, by event and key.
@@ -55,6 +59,8 @@ class Events:
             if not wire.require_str(idempotency_key, "the idempotency key"):
                 raise TerminalError("an idempotency key must not be empty", code=400)
             wire.validate_name(idempotency_key, "the idempotency key", wire.IDEMPOTENCY_KEY_BYTES_MAX)
+        if self._batch is not None:
+            check_work_of_batch(self._batch, idempotency_key, content)
         message = pb.PublishEventCommandMessage(
             event=event.event.name,
             key=event.key,

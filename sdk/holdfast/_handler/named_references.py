@@ -1,10 +1,12 @@
 """References that follow from a name or from an item of a batch, rather than from their position.
 
 After a restore, items form other batches, and signals and events come in another order. A reference that follows from
-its position then stands for other work. In a batch that is always so, and such a reference is refused.
+its position then stands for other work. It is refused in a batch and in a loop over events, as is a batch's call
+or event that would give such references to its handler.
 
-After a signal it is only suspect. A loop may charge once for each signal, but a run may also charge once after an
-approval or a timeout, whichever comes. Deriving references from the latest signal would make that run charge twice.
+A loop over signals gets only a warning, because released programs have such loops, and many are correct: one that
+charges each month until a signal stops it, for example. Deriving references from the latest signal is no remedy. A
+signal has no identity but its value, and a run that charges after an approval or a timeout would charge twice.
 """
 
 from __future__ import annotations
@@ -14,16 +16,26 @@ from types import FrameType
 from uuid import UUID
 
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.diagnostics.loops import CallPath, call_path, follows_in_loop
 from holdfast._handler.invocation import Invocation
+from holdfast._handler.journal.rules import REFERENCE_RULES
 from holdfast._handler.journal.step_identity import references_in
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import UsageError
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.gathering import unpack_items
 from holdfast_proto.identifiers import renewed_seed
 
 logger = SdkLogger()
 _warned_places: set[str] = set()
+_DRAWN_IN_LOOP = (
+    "ctx.uuid() is drawn in a loop over events or signals, in %s: after a restore, another one may get its value. Name "
+    "what it stands for, as in ctx.uuid(payment.id)"
+)
+_KEY_NEEDED = (
+    "a batch's call or event has no idempotency key, in %s: after a restore its handler may get other references. Pass "
+    'idempotency_key=str(ctx.uuid("purpose", item=index)), or f"{ctx.id} purpose" if it is for the whole batch and '
+    "safe to repeat"
+)
 
 
 class NamedReferences:
@@ -38,6 +50,8 @@ class NamedReferences:
         self._item_seeds = [each.seed for each in items] if items else [self._seed]
         self._made: dict[tuple[str, int | None], UUID] = {}  # A reset renews none that its kept part has drawn.
         self._waits_by_line: dict[tuple[str, int], int] = {}
+        self._refuses_loops = invocation.rules >= REFERENCE_RULES
+        self._event_waits: set[CallPath] = set()
 
     def derive(self, name: object, item: int | None, renewal: int) -> UUID:
         """``renewal`` is `Resets.renewal`. Raises UsageError."""
@@ -56,28 +70,39 @@ class NamedReferences:
             raise _item_needed()
         return self._item_seeds[item]
 
+    def note_event_wait(self, frame: FrameType) -> None:
+        """Remember that the code in ``frame`` waits for an event."""
+        if self._refuses_loops:
+            self._event_waits.add(call_path(frame))
+
     def check_unnamed(self, frame: FrameType, waits: int) -> None:
         """Check a plain ``ctx.uuid()`` in ``frame``, after ``waits`` for signals and events. Raises UsageError."""
         if frame.f_globals.get("__name__", "").startswith("holdfast."):
             return  # The agent adapters draw the ids of messages, by which nobody recognizes duplicates.
         if self._takes_batches:
             raise _item_needed()
+        if self._event_waits:
+            draw = call_path(frame)
+            if any(follows_in_loop(wait, draw) for wait in self._event_waits):
+                raise UsageError(_DRAWN_IN_LOOP % caller())
         line = frame.f_code.co_filename, frame.f_lineno
         if self._waits_by_line.setdefault(line, waits) != waits or self._follows_checkpoint:
-            _warn_once(
-                "ctx.uuid() is drawn in a loop over signals or events, in %s: after a restore, another one may get its "
-                "value. Name what it stands for, as in ctx.uuid(payment.id)"
-            )
+            _warn_once(_DRAWN_IN_LOOP)
 
 
-def check_call_of_batch(message: pb.CallCommandMessage | pb.OneWayCallCommandMessage, invocation: Invocation) -> None:
-    """Warn about a call that nothing ties to an item. It is not refused, since many calls are safe to repeat."""
+def check_work_of_batch(
+    invocation: Invocation, idempotency_key: str | None, content: bytes, *, may_be_workflow: bool = False
+) -> None:
+    """Raise UsageError for a call or an event that has no key, and no item's reference in its ``content``.
+
+    A workflow takes no idempotency key, and only the node knows whether a call by name goes to one.
+    """
     references = invocation.references
-    if not (message.idempotency_key or (references and references_in(message.parameter, references))):
-        _warn_once(
-            "a batch makes a call without an idempotency key, in %s: after a restore its callee may get other "
-            "references. Pass idempotency_key=str(ctx.uuid(item=index))"
-        )
+    if idempotency_key or (references and references_in(content, references)):
+        return
+    if invocation.rules >= REFERENCE_RULES and not may_be_workflow:
+        raise UsageError(_KEY_NEEDED % caller())
+    _warn_once(_KEY_NEEDED)
 
 
 def _item_needed() -> UsageError:

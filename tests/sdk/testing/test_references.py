@@ -13,7 +13,6 @@ import pytest
 
 from holdfast import (
     Context,
-    Event,
     ObjectContext,
     Service,
     TerminalError,
@@ -360,28 +359,22 @@ async def test_a_reset_renews_the_named_reference_of_undone_work_and_a_checkpoin
         assert await engine.attach(place["k"]) == charged[1] != charged[0] == given["refund"]
 
 
-@pytest.mark.parametrize("how", ["signal", "event", "batch"])
 @pytest.mark.parametrize("is_safe", [False, True])
-async def test_references_that_a_restore_could_swap_get_one_warning(
-    how: str, is_safe: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_a_plain_reference_in_a_loop_over_signals_gets_one_warning(
+    is_safe: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(named_references, "_warned_places", set())
-    app, tick = Service("app"), Event("tick")
-
-    @app.handler(batch=1, max_wait=1)
-    async def batched(ctx: Context, names: list[str]) -> None:
-        await ctx.options(idempotency_key=str(ctx.uuid(item=0)) if is_safe else None).call(nothing)
+    app = Service("app")
 
     @app.handler
     async def loop(ctx: Context) -> None:
         for _ in range(1 if is_safe else 3):
             ctx.send_signal(ctx.id, "tick", 1)
-            ctx.publish(tick["k"])
-            await (ctx.signal("tick", int) if how == "signal" else ctx.wait_for(tick["k"]))
+            await ctx.signal("tick", int)
             ctx.uuid()
 
-    async with Engine([app, payments]) as engine:
-        await (engine.call(batched, "a") if how == "batch" else engine.call(loop))
+    async with Engine([app]) as engine:
+        await engine.call(loop)
     assert caplog.text.count("after a restore") == (not is_safe)
 
 

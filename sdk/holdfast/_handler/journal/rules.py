@@ -15,7 +15,9 @@ FUTURE_RULES = 0
 TASK_RULES = 1
 """A cancellation cancels the handler's task, a saga waits for all that it began, and a signal goes to a future that
 is read."""
-CURRENT_RULES = TASK_RULES
+REFERENCE_RULES = 2
+"""References that a restore would give to other events or to other items of a batch are refused."""
+CURRENT_RULES = REFERENCE_RULES
 RULES_FIELD = IssuedAt(rules=CURRENT_RULES).SerializeToString()
 """What the first command of a new journal ends with."""
 

@@ -37,7 +37,7 @@ class InvocationFilter(logging.Filter):
         invocation: Invocation | None
         invocation, in_handler = getattr(record, "holdfast", None) or current()
         if invocation is None:
-            _set_fields(record, "", "", "", "", "", 0)
+            _set_fields(record, prefix="", id="", service="", handler="", key="", attempt=0)
             record.trace_id = ""
             return True
         if in_handler and invocation.replaying:
@@ -46,7 +46,13 @@ class InvocationFilter(logging.Filter):
             _buffer_for_node(invocation, record)  # Only once, even if several log handlers have this filter.
         prefix = f"[{escaped(invocation.path)} {invocation.id}] "
         _set_fields(
-            record, prefix, invocation.id, invocation.service, invocation.handler, invocation.key, invocation.attempt
+            record,
+            prefix=prefix,
+            id=invocation.id,
+            service=invocation.service,
+            handler=invocation.handler,
+            key=invocation.key,
+            attempt=invocation.attempt,
         )
         record.trace_id = invocation.trace_id
         return True

@@ -152,7 +152,16 @@ class Outbox:
         options = self.options(**given)._options
         body = handler.encode_input(*args, **kwargs)
         headers = headers_for(options.get("headers", {}), handler.content_type)
-        return _insert(connection, handler.service, handler.name, handler.key, body, headers, options, self._codec)
+        return _insert(
+            connection,
+            service=handler.service,
+            handler=handler.name,
+            key=handler.key,
+            body=body,
+            headers=headers,
+            options=options,
+            codec=self._codec,
+        )
 
     def send_by_name(
         self,
@@ -167,7 +176,16 @@ class Outbox:
         """See `send_by_name`."""
         encoded, content_type = encode_body(body)
         merged = headers_for({**self._options.get("headers", {}), **(headers or {})}, content_type)
-        return _insert(connection, service, handler, key, encoded, merged, self._options, self._codec)
+        return _insert(
+            connection,
+            service=service,
+            handler=handler,
+            key=key,
+            body=encoded,
+            headers=merged,
+            options=self._options,
+            codec=self._codec,
+        )
 
 
 _PLAIN = Outbox()

@@ -60,14 +60,14 @@ class SilentOnReplay(SpanProcessor):
 
 def _with_parent(parent: SpanContext | None, span: ReadableSpan) -> ReadableSpan:
     return ReadableSpan(
-        span.name,
-        span.get_span_context(),
-        parent,
-        span.resource,
-        span.attributes,
-        span.events,
-        span.links,
-        span.kind,
+        name=span.name,
+        context=span.get_span_context(),
+        parent=parent,
+        resource=span.resource,
+        attributes=span.attributes,
+        events=span.events,
+        links=span.links,
+        kind=span.kind,
         status=span.status,
         start_time=span.start_time,
         end_time=span.end_time,

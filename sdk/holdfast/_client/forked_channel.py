@@ -21,6 +21,7 @@ import grpc
 import grpc.aio
 
 from holdfast_proto import http2, text
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
@@ -106,7 +107,15 @@ class ForkedChannel:
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
         async def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> Any:
-            call = ForkedCall(self, path, request_serializer, response_deserializer, [request], timeout, metadata)
+            call = ForkedCall(
+                self,
+                path,
+                write=request_serializer,
+                read=response_deserializer,
+                requests=[request],
+                timeout=timeout,
+                metadata=metadata,
+            )
             try:
                 answers = [answer async for answer in call]
             finally:
@@ -121,7 +130,15 @@ class ForkedChannel:
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
         def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
-            return ForkedCall(self, path, request_serializer, response_deserializer, [request], timeout, metadata)
+            return ForkedCall(
+                self,
+                path,
+                write=request_serializer,
+                read=response_deserializer,
+                requests=[request],
+                timeout=timeout,
+                metadata=metadata,
+            )
 
         return call_method
 
@@ -129,7 +146,15 @@ class ForkedChannel:
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
         def call_method(requests: Any = None, *, timeout: float | None = None, metadata: Metadata = ()) -> ForkedCall:
-            return ForkedCall(self, path, request_serializer, response_deserializer, requests, timeout, metadata)
+            return ForkedCall(
+                self,
+                path,
+                write=request_serializer,
+                read=response_deserializer,
+                requests=requests,
+                timeout=timeout,
+                metadata=metadata,
+            )
 
         return call_method
 
@@ -140,13 +165,12 @@ class ForkedChannel:
         return grpc.ChannelConnectivity.IDLE if self._usable() is None else grpc.ChannelConnectivity.READY
 
     async def channel_ready(self) -> None:
-        pause = PAUSE_SECONDS_MIN
+        back_off = BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         while True:
             try:
                 await self._connected()
             except OSError:
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, PAUSE_SECONDS_MAX)
+                await asyncio.sleep(back_off.next_pause())
             else:
                 return
 
@@ -365,7 +389,14 @@ class ForkedCall:
             protocol = await self._channel.available_connection()
             wire = _Incoming(protocol, self)
             wire.on_message, wire.on_end = self._take, self._end
-            start_call(protocol, self._path, self._channel.authority, self._channel.secure, self._fields, wire)
+            start_call(
+                protocol,
+                path=self._path,
+                authority=self._channel.authority,
+                secure=self._channel.secure,
+                metadata=self._fields,
+                call=wire,
+            )
             self._wire = wire
             self.notify()
             if isinstance(requests, AsyncIterable):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import text
+from holdfast_proto.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast._client.credentials import Credentials
@@ -50,7 +51,7 @@ async def register(
     from holdfast_proto.admin_pb2_grpc import AdminStub
 
     names = cycle(nodes)
-    pause = PAUSE_SECONDS_MIN
+    back_off = BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
     credentials = with_defaults(credentials, namespace)
     while True:
         node = next(names)
@@ -65,10 +66,9 @@ async def register(
             if error.code().name not in _RETRYABLE:
                 logger.error("%s refused to register %s: %s", node, address, error.details())
                 return
-            if pause == PAUSE_SECONDS_MIN:
+            if not back_off.pauses:
                 logger.warning("can't register at %s yet: %s; retrying", node, error.details())
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            await asyncio.sleep(back_off.next_pause())
             continue
         outcome = pb.RegisterDeploymentResponse.Outcome.Name(answer.outcome).lower()
         logger.info("registered %s at %s: %s", address, node, outcome)

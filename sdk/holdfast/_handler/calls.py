@@ -1,7 +1,6 @@
 """Calls to other handlers: their commands and their futures. `open_calls` cancels them.
 
-Each result that a command expects gets a *completion id* (``number``), under which the node delivers it. A call has
-two: one for the callee's invocation id, and one for its result.
+A call has two completion ids: one for the callee's invocation id, and one for its result.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+from holdfast_proto.wall_clock import wall_clock_ms
 
 NOW = "now"
 _SLEEP = MessageType.SLEEP
@@ -31,10 +32,6 @@ process. The period is short because the node's clock may be set back.
 """
 
 
-def wall_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
@@ -44,7 +41,9 @@ class NodeClock:
 
     __slots__ = ("_monotonic_ms", "_offset_ms", "_sampled_ms", "_wall_ms")
 
-    def __init__(self, wall_ms: Callable[[], int] = wall_ms, monotonic_ms: Callable[[], int] = monotonic_ms) -> None:
+    def __init__(
+        self, wall_ms: Callable[[], int] = wall_clock_ms, monotonic_ms: Callable[[], int] = monotonic_ms
+    ) -> None:
         self._wall_ms = wall_ms
         self._monotonic_ms = monotonic_ms
         self._offset_ms: int | None = None  # node time minus monotonic time

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from threading import get_ident
 
 from holdfast._handler.capacity import Capacity
-from holdfast._handler.clock import NodeClock, monotonic_ms, wall_ms
+from holdfast._handler.clock import NodeClock, monotonic_ms
 from holdfast._handler.diagnostics.failure import FailureLog
 from holdfast._handler.held_commands import HeldCommands
 from holdfast._handler.invocation import Invocation
@@ -20,6 +20,7 @@ from holdfast._handler.steps.step import Step
 from holdfast._handler.telemetry import Telemetry
 from holdfast._handler.threads import WorkerThreads
 from holdfast.codec import Codec
+from holdfast_proto.wall_clock import wall_clock_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +30,7 @@ class AttemptEnvironment:
     loop: asyncio.AbstractEventLoop
     steps: StepExecutor
     handler_threads: WorkerThreads
-    wall_ms: Callable[[], int] = wall_ms
+    wall_ms: Callable[[], int] = wall_clock_ms
     on_failure: Callable[[Invocation, BaseException, Step | None], None] = lambda invocation, error, step: None
     """Called for each non-terminal failure, with the error and the step that raised it, if any."""
     codec: Codec | None = None

@@ -1,6 +1,6 @@
 """Delays a step's command briefly, so that it shares one entry of the node's log with the step's result.
 
-The *command* is the journal entry that announces the step. Sent at once, it would cost a replicated write of its own.
+Sent at once, a step's command would cost a replicated write of its own.
 An attempt holds its commands itself; this module only limits for how long.
 """
 

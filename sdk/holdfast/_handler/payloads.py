@@ -3,8 +3,7 @@
 Inside the attempt all values are plaintext, so replay compares plaintext. This costs an extra parse of each frame, and
 is only used when a codec is configured.
 
-The *codec* transforms the user's values, for example by encrypting them, before they reach a node. The output and
-emitted items are encoded only if the caller used the codec too (`CODED_HEADER`), or is a schedule.
+The output and emitted items are encoded only if the caller used the codec too (`CODED_HEADER`), or is a schedule.
 """
 
 from __future__ import annotations

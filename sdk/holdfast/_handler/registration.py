@@ -130,7 +130,16 @@ class ServiceBase:
     ) -> HandlerDefinition:
         """Register a handler. ``depth`` locates the decorating frame, whose local names may occur in type hints."""
         frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]
-        definition = HandlerDefinition(self.name, self.type, type, function, name, options, serdes, frame.f_locals)
+        definition = HandlerDefinition(
+            service=self.name,
+            service_type=self.type,
+            type=type,
+            function=function,
+            name=name,
+            options=options,
+            serdes=serdes,
+            local_names=frame.f_locals,
+        )
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))

@@ -52,7 +52,7 @@ class State:
         journal, key = self._journal, state_key(name)
         number = journal.completion_id()
         recorded = journal.peek()
-        if self._is_lazy(recorded, _GET_LAZY_STATE, key not in self.values, (key,)):
+        if self._is_lazy(recorded, _GET_LAZY_STATE, unknown=key not in self.values, keys=(key,)):
             command = pb.GetLazyStateCommandMessage(key=key, result_completion_id=number)
             journal.command(MessageType.GET_LAZY_STATE, command)
             journal.wait(number, future)
@@ -70,7 +70,7 @@ class State:
         journal = self._journal
         number = journal.completion_id()
         recorded = journal.peek()
-        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE_KEYS, True, self.expires_at_ms):
+        if self._is_lazy(recorded, MessageType.GET_LAZY_STATE_KEYS, unknown=True, keys=self.expires_at_ms):
             command = pb.GetLazyStateKeysCommandMessage(result_completion_id=number)
             journal.command(MessageType.GET_LAZY_STATE_KEYS, command)
             journal.wait(number, future)

@@ -181,7 +181,14 @@ class AttemptRequest:
             raise Refused(503, "another node leads the partition now")
         if opening.predecessor:
             raise ProtocolError("calls are not pipelined over HTTP")
-        attempt = HttpAttempt(head.definition, opening, self, self._environment, self._frame_bytes_max, head.log_level)
+        attempt = HttpAttempt(
+            head.definition,
+            opening,
+            stream=self,
+            environment=self._environment,
+            frame_bytes_max=self._frame_bytes_max,
+            log_level=head.log_level,
+        )
         if not head.is_bidirectional:
             attempt.half_close()
         return attempt

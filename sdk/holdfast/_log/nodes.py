@@ -25,6 +25,7 @@ from holdfast.log_errors import (
     UnknownLog,
 )
 from holdfast_proto import log_pb2 as pb
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.log_pb2_grpc import LogStub
 
 if TYPE_CHECKING:
@@ -121,19 +122,13 @@ def timeout_refusal(address: str) -> Refusal:
     return Refusal(f"{address} does not answer", pb.LogError(), unavailable=True)
 
 
-class Backoff:
-    """Exponential backoff with jitter. The first retry is immediate."""
+def new_back_off() -> BackOff:
+    return BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, immediate_first=True)
 
-    def __init__(self) -> None:
-        self._seconds = 0.0
 
-    async def wait(self) -> None:
-        if self._seconds:
-            await asyncio.sleep(self._seconds * random.uniform(0.5, 1.0))
-        self._seconds = min(max(2 * self._seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
-
-    def reset(self) -> None:
-        self._seconds = 0.0
+async def wait_to_retry(back_off: BackOff) -> None:
+    if seconds := back_off.next_pause(random.uniform(0.5, 1.0)):
+        await asyncio.sleep(seconds)
 
 
 class LogNodes:
@@ -194,7 +189,7 @@ class LogNodes:
         """Run an idempotent RPC with retries. ``call`` receives the stub and its timeout in seconds.
         Raises LogError."""
         loop = asyncio.get_running_loop()
-        give_up, backoff = loop.time() + self.seconds_max, Backoff()
+        give_up, back_off = loop.time() + self.seconds_max, new_back_off()
         while True:
             try:
                 return await call(self.stub(), min(ATTEMPT_SECONDS_MAX, self.seconds_max))
@@ -203,4 +198,4 @@ class LogNodes:
                 if not refusal.is_retryable or loop.time() >= give_up:
                     raise refusal.error() from error
             self.select_next(refusal)
-            await backoff.wait()
+            await wait_to_retry(back_off)

@@ -14,10 +14,11 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, Backoff, LogNodes, Refusal, refusal_of
+from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, LogNodes, Refusal, new_back_off, refusal_of, wait_to_retry
 from holdfast._log.queue import AppendQueue, Group
 from holdfast.log_errors import LogError, LogUnavailable, ProducerConflict
 from holdfast_proto import log_pb2 as pb
+from holdfast_proto.back_off import BackOff
 
 REQUESTS_MAX = 2
 """Maximum number of requests in flight. Records that arrive meanwhile make the next request larger. It must not exceed
@@ -112,30 +113,30 @@ class LogProducer:
 
     async def _run(self) -> None:
         """Open one stream after another for as long as there is something to send."""
-        backoff = Backoff()
+        back_off = new_back_off()
         while True:
             while not self._queue and not self._position_waiters:
                 self._wake.clear()
                 await self._wake.wait()
-            refusal = await self._attempt(backoff)
+            refusal = await self._attempt(back_off)
             self._queue.rewind()
             if refusal is not None and not refusal.is_retryable:
                 self._refused(refusal)
                 continue
             self._check_time(refusal)
             self._nodes.select_next(refusal)
-            await backoff.wait()
+            await wait_to_retry(back_off)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         self._closed = True
         self._give_up(error or LogUnavailable("the client was closed" + UNKNOWN))
 
-    async def _attempt(self, backoff: Backoff) -> Refusal | None:
+    async def _attempt(self, back_off: BackOff) -> Refusal | None:
         """Append over one stream until it ends. Return the reason, or None if the node stopped responding."""
         call = self._nodes.stub().AppendStream()
         self._last_response_at = asyncio.get_running_loop().time()
-        reader = asyncio.create_task(self._read(call, backoff))
+        reader = asyncio.create_task(self._read(call, back_off))
         tasks = (reader, asyncio.create_task(self._write(call)), asyncio.create_task(self._watch()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -172,7 +173,7 @@ class LogProducer:
             await call.write(pb.AppendRequest(first_sequence=first_sequence, records=records, **names))
             names = {}
 
-    async def _read(self, call: Any, backoff: Backoff) -> None:
+    async def _read(self, call: Any, back_off: BackOff) -> None:
         """Process acknowledgements until the stream ends, which raises AioRpcError."""
         loop, queue = asyncio.get_running_loop(), self._queue
         async for answer in call:
@@ -185,7 +186,7 @@ class LogProducer:
                     raise _error("the node no longer knows the offsets of records that were appended earlier")
                 elif not queue.acknowledged(place.first_sequence, place.count, place.first_offset):
                     raise _error("the node acknowledged records that were not in flight")
-            backoff.reset()
+            back_off.reset()
             self._space_freed.set()
             self._wake.set()
         raise _error("the node ended the stream")

@@ -32,12 +32,13 @@ from holdfast._handler.environment import AttemptEnvironment
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.session import Handlers, Session
 from holdfast._serving.session_host import SessionHost
-from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, BackOff, Dialer
+from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, PAUSE_SECONDS_MIN, Dialer, wait_to_redial
 from holdfast._worker.membership import Membership
 from holdfast._worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import workers
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.text import one_line
@@ -178,7 +179,7 @@ class Connector(SessionHost):
 
     async def _hold_session(self, node: str) -> None:
         """Open a session with ``node`` whenever there is none, for as long as the node is a member."""
-        loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MAX), False
+        loop, back_off, has_warned = asyncio.get_running_loop(), BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX), False
         relay = ""  # The address through which the last session was relayed.
         while node in self._membership.nodes and not self._has_drained:
             started_at = loop.time()
@@ -198,15 +199,17 @@ class Connector(SessionHost):
             if not has_warned and not self._stopping:
                 logger.warning("no session with %s: %s; reconnecting", one_line(node), one_line(reason))
                 has_warned = True
-            await back_off.pause(HURRIED_PAUSE_SECONDS_MAX if self._environment.steps.detached.invocations else inf)
+            await wait_to_redial(
+                back_off, HURRIED_PAUSE_SECONDS_MAX if self._environment.steps.detached.invocations else inf
+            )
 
     async def _replace_relayed(self, node: str, relayed: _Link) -> _Link:
         """Try the direct routes until one works, and return its session. Return ``relayed`` if that ends first."""
 
         async def open_direct() -> _Link:
-            back_off = BackOff(DIRECT_PAUSE_SECONDS_MAX)
+            back_off = BackOff(PAUSE_SECONDS_MIN, DIRECT_PAUSE_SECONDS_MAX)
             while True:
-                await back_off.pause()
+                await wait_to_redial(back_off)
                 if isinstance(link := await self._open_first(node, self._direct_routes(node)), _Link):
                     return link
 

@@ -1,6 +1,6 @@
 """Applies an app's codec to the inputs of the schedules in its manifest, which nodes store.
 
-The *manifest* is the description of its services that an app registers; a changed manifest counts as a new deployment.
+A changed manifest counts as a new deployment.
 """
 
 from __future__ import annotations

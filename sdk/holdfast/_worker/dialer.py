@@ -13,6 +13,7 @@ from typing import NamedTuple
 from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace, with_defaults
 from holdfast.errors import DefinitionError
 from holdfast_proto import http2, text
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.namespaces import method_path
@@ -132,17 +133,6 @@ class Dialer:
         return self._tls[1]
 
 
-class BackOff:
-    """Growing pauses with jitter, so that workers neither spin nor reconnect in step."""
-
-    def __init__(self, seconds_max: float) -> None:
-        self._seconds_max = seconds_max
-        self._seconds = PAUSE_SECONDS_MIN
-
-    def reset(self) -> None:
-        self._seconds = PAUSE_SECONDS_MIN
-
-    async def pause(self, seconds_max: float = math.inf) -> None:
-        """``seconds_max`` shortens only this pause."""
-        await asyncio.sleep(min(self._seconds, seconds_max) * random.uniform(JITTER_MIN, JITTER_MAX))
-        self._seconds = min(2 * self._seconds, self._seconds_max)
+async def wait_to_redial(back_off: BackOff, seconds_max: float = math.inf) -> None:
+    """Pause with jitter, so that workers don't reconnect in step. ``seconds_max`` shortens only this pause."""
+    await asyncio.sleep(min(back_off.next_pause(), seconds_max) * random.uniform(JITTER_MIN, JITTER_MAX))

@@ -1,7 +1,6 @@
 """Registers a worker's version, and then polls the cluster for the nodes with which the worker needs a session.
 
-A worker holds a session with each node. Its *version* names its code, and the cluster stores each version as a
-*deployment*. *Seeds* are the addresses that the worker was given.
+A worker holds a session with each node. *Seeds* are the addresses that the worker was given.
 """
 
 from __future__ import annotations
@@ -15,12 +14,13 @@ from typing import NoReturn, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from holdfast._sdk_logger import SdkLogger
-from holdfast._worker.dialer import BackOff, Dialer
+from holdfast._worker.dialer import PAUSE_SECONDS_MIN, Dialer, wait_to_redial
 from holdfast._worker.version import Release
 from holdfast.codec import Codec, CodecFailed, decode
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import worker_pb2 as pb
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.text import one_line
@@ -64,7 +64,7 @@ class Membership:
         self._connect = connect
         self._must_register = True
         self._poll_now = asyncio.Event()
-        self._back_off = BackOff(PAUSE_SECONDS_MAX)
+        self._back_off = BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         self._logged: set[object] = set()  # The kinds of problems that were logged during the current outage.
 
     def poll_soon(self) -> None:
@@ -86,7 +86,7 @@ class Membership:
                 else:
                     break
             self._report(failures)
-            await self._back_off.pause()
+            await wait_to_redial(self._back_off)
 
     async def _follow(self, connection: Http2Protocol, target: str, on_success: Callable[[], None]) -> None:
         """Register if necessary, and poll until the connection fails. Raises OSError, CallFailed or WorkerRefused."""
@@ -187,11 +187,11 @@ class Membership:
         async with asyncio.timeout(REGISTER_SECONDS_MAX if method == "Register" else LIST_SECONDS_MAX):
             answer = await unary_call(
                 connection,
-                self._dialer.path_of(method),
-                target,
-                request.SerializeToString(),
-                self._dialer.has_tls,
-                self._dialer.metadata(),
+                path=self._dialer.path_of(method),
+                authority=target,
+                message=request.SerializeToString(),
+                secure=self._dialer.has_tls,
+                metadata=self._dialer.metadata(),
             )
         try:
             return response.FromString(answer)

@@ -1,9 +1,6 @@
 """The app of a test engine: it serves handlers like an endpoint process, but inside the test's process.
 
 Node and app use the ordinary session protocol. Their flushes are passed directly instead of over a socket.
-
-A *session* is the multiplexed connection over which the node runs handlers, and a *flush* is the bytes that one side
-has buffered for the other.
 """
 
 from __future__ import annotations
@@ -78,16 +75,23 @@ class EngineApp:
         self._interceptors = tuple(interceptors)
         loop = asyncio.get_running_loop()
         self._threads = [EngineThreads(loop, f"holdfast-{what}", wake) for what in ("handler", "step")]
-        self.steps = EngineSteps(loop, self._threads[1], clock, lambda step: self._maybe_crash(step), resources, wake)
+        self.steps = EngineSteps(
+            loop,
+            threads=self._threads[1],
+            clock=clock,
+            maybe_crash=lambda step: self._maybe_crash(step),
+            resources=resources,
+            wake=wake,
+        )
         telemetry = self.steps.watch = Telemetry.installed()
         self._environment = AttemptEnvironment(
             loop,
-            self.steps,
-            self._threads[0],
-            clock.now_ms,
-            on_failure,
-            codec,
-            telemetry,
+            steps=self.steps,
+            handler_threads=self._threads[0],
+            wall_ms=clock.now_ms,
+            on_failure=on_failure,
+            codec=codec,
+            telemetry=telemetry,
             monotonic_ms=clock.now_ms,
             suspends_eagerly=replays,
         )

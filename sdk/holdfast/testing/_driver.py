@@ -6,8 +6,6 @@
                    │
                    ├─ a step or handler thread is running ─▶ it wakes the driver when it finishes
                    └─ all is idle ─▶ complete `settle`; or advance time, if the test waits for a result
-
-The *app* serves the test's handlers. A *flush* is the bytes that the node or the app has buffered for the other.
 """
 
 from __future__ import annotations

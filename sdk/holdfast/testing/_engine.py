@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Literal, TypedDict, Unpack
@@ -15,6 +14,7 @@ from holdfast.interceptor import Interceptor
 from holdfast.resources import Provider
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.testing._driver import EngineConnection, EngineDriver
+from holdfast_proto.wall_clock import wall_clock_ms
 
 UNWINDING_ITERATIONS = 3
 """Number of loop iterations that cancelled steps get to finish."""
@@ -54,7 +54,7 @@ class Engine(Client):
         start = options.get("start")
         self._driver = EngineDriver(
             services,
-            started_ms=time.time_ns() // 1_000_000 if start is None else int(start.timestamp() * 1000),
+            started_ms=wall_clock_ms() if start is None else int(start.timestamp() * 1000),
             replays=replay == "always",
             crash_rate=crash_rate,
             seed=options.get("seed", 0),

@@ -166,7 +166,7 @@ def _is_misuse(error: BaseException, text: str) -> bool:
 def _with_public_names(error: BaseException, text: str) -> str:
     """Rewrite ``text`` with the context's public name, and suggest a similar attribute for a misspelled one."""
     name = error.name if isinstance(error, AttributeError) else None
-    close = get_close_matches(name, dir(Context), 1, 0.75) if name else []
+    close = get_close_matches(name, dir(Context), n=1, cutoff=0.75) if name else []
     advice = f"; did you mean {close[0]}?" if close else ""
     return text.replace("HandlerContext.", "ctx.").replace("'HandlerContext' object", "the context") + advice
 

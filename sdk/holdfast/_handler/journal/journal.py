@@ -317,7 +317,7 @@ class Journal:
             place = issued_at(depth + 2)
         if mark:
             if self._moved_steps is not None:
-                self._check_mark(self._position, None, body, mark)
+                self._check_mark(self._position, recorded=None, body=body, mark=mark)
             place += mark
         if draws:
             place += draws
@@ -354,10 +354,18 @@ class Journal:
         recorded_code, recorded = self._recorded[position]
         as_recorded = recorded_code == code and is_same(recorded, body)
         if not as_recorded and not same(recorded_code, recorded, code, message, value):
-            text = explain_mismatch(self.invocation_id, position, recorded_code, recorded, code, body, caller())
+            text = explain_mismatch(
+                self.invocation_id,
+                position,
+                recorded_code=recorded_code,
+                recorded=recorded,
+                code=code,
+                body=body,
+                where=caller(),
+            )
             raise self._stop(text, (position, code, describe(code, body)))
         if mark not in recorded:
-            self._check_mark(position, recorded, body, mark)
+            self._check_mark(position, recorded=recorded, body=body, mark=mark)
         self._pass_patches()
         return recorded
 

@@ -1,7 +1,6 @@
 """The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited.
 
-A *runner* executes one handler function and feeds it *notifications*, the results and signals in its journal, one at a
-time.
+A *runner* executes one handler function and feeds it its journal's notifications, one at a time.
 """
 
 from __future__ import annotations

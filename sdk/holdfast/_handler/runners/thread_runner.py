@@ -8,8 +8,7 @@
 The thread and the event loop alternate: the thread owns the journal while the handler runs, and the event loop while it
 is blocked. A blocked handler occupies its thread, so it is suspended when another handler needs one.
 
-While it is blocked, the loop delivers *notifications*, the results and signals in the journal, which complete its
-futures.
+While it is blocked, the loop delivers notifications, which complete its futures.
 """
 
 from __future__ import annotations

@@ -260,11 +260,18 @@ def exit_forked_child(error: BaseException | None) -> NoReturn:
     os._exit(code & 0xFF if isinstance(code, int) else int(code is not None))
 
 
+WRAPPERS_MAX = 16
+"""Ends the search for a wrapped function in objects that have every attribute, such as mocks and RPC proxies."""
+
+
 def describe(function: Any) -> str:
     """Return a readable name for a callable."""
-    while hasattr(function, "func"):  # functools.partial
-        function = function.func
-    name: str = getattr(function, "__name__", "") or type(function).__name__
+    wrapped, depth = function, 0
+    while hasattr(wrapped, "func"):  # functools.partial, and wrappers like it
+        wrapped, depth = wrapped.func, depth + 1
+        if depth > WRAPPERS_MAX:
+            return type(function).__name__
+    name: str = getattr(wrapped, "__name__", "") or type(wrapped).__name__
     return name
 
 

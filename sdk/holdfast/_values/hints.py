@@ -29,7 +29,7 @@ class _Undeclared(JsonSerde[Any]):
         if value is not None and not (isinstance(value, str | int | float | list | tuple | dict) or is_scalar(value)):
             raise InvalidValue(
                 f"it is of type {format_type(type(value))}, but the function has no return type hint: add one, or "
-                "pass ctx.step(type=...)"
+                "pass ctx.step(type=...). In a test, a stub needs the hint too, and a mock a return_value of plain JSON"
             )
         return super().serialize(value)
 

@@ -17,6 +17,7 @@ from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.ingress.spans import IngressTracing
 from holdfast_cluster.node import server
 from holdfast_cluster.node.node import Node
+from holdfast_cluster.node.processes.supervised import SupervisedProcess
 
 EXPORTER = "traces"
 """The name of the thread that exports spans, by which the benchmark finds it in /proc."""
@@ -49,8 +50,8 @@ def name_thread(number: int | None) -> None:
 
 class SwitchedNode(Node):
     @classmethod
-    async def start(cls, config: Config) -> Node:
-        node = await super().start(config)
+    async def start(cls, config: Config, process: SupervisedProcess | None = None) -> Node:
+        node = await super().start(config, process)
         ingress, exporter = node.ingress, node.traces
         if exporter is None:
             return node

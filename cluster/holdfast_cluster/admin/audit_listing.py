@@ -14,7 +14,7 @@ from holdfast_cluster.admin.invocations.listing import (
     ROWS_PER_PAGE_MAX,
     page_size,
 )
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.audit_access import may_read_record, single_service
@@ -50,7 +50,7 @@ async def _own_records(call: RestrictedCall, request: pb.ListAuditRecordsRequest
 
 
 class AuditRpcs:
-    _node: AdminNode
+    _node: NodeCore
 
     @operation(
         Permission.READ,

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import Message
 
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import AdminError
+from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.caller import Caller
+from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.tables.errors import StoreError
@@ -51,14 +53,18 @@ def named_service(message: Any) -> str:
 class ServiceFinder:
     """Returns stored names. It looks up only the caller's services, since the caller can read its own records."""
 
-    def __init__(self, node: AdminNode) -> None:
-        self._node = node
+    def __init__(
+        self, router: Router, processors: Mapping[int, PartitionProcessor], catalog: Callable[[], Catalog]
+    ) -> None:
+        self._router = router
+        self._processors = processors
+        self._catalog = catalog
 
     async def of_request(self, caller: Caller, request: Any) -> str:
         """Return the single service of a request that has local names, or an empty string."""
         if named := named_service(request):
             return qualify(caller.namespace, named)
-        catalog = self._node.catalog
+        catalog = self._catalog()
         if isinstance(request, pb.SetLimitRequest):
             found = {
                 qualify(caller.namespace, request.rule.pattern.strip().partition("/")[0])
@@ -83,7 +89,7 @@ class ServiceFinder:
 
     async def _look_up(self, ids: list[bytes]) -> dict[bytes, str]:
         """Read the local replicas, and ask the leaders for the rest."""
-        router, found, missing = self._node.router, self._read(ids), defaultdict(list)
+        router, found, missing = self._router, self._read(ids), defaultdict(list)
         for id in () if router.alone else set(ids) - found.keys():
             missing[router.partition_of(id)].append(id)
 
@@ -101,7 +107,7 @@ class ServiceFinder:
     def _read(self, ids: list[bytes]) -> dict[bytes, str]:
         found = {}
         for id in ids:
-            processor = self._node.processors.get(self._node.router.partition_of(id))
+            processor = self._processors.get(self._router.partition_of(id))
             if processor is None:
                 continue
             with suppress(StoreError):  # A damaged replica must not fail a request that its leader can serve.

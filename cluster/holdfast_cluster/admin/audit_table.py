@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import islice
 from pathlib import Path
 
@@ -22,8 +22,8 @@ import msgspec
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import AdminError, Refused
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import write_file
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -59,8 +59,19 @@ LOST_RECORDS = "AuditRecordsLost"
 
 
 class AuditTable:
-    def __init__(self, node: AdminNode, clock_ms: Callable[[], int], retention_ms: int, records_max: int) -> None:
-        self._node = node
+    def __init__(
+        self,
+        name: str,
+        router: Router,
+        processors: Mapping[int, PartitionProcessor],
+        *,
+        clock_ms: Callable[[], int],
+        retention_ms: int,
+        records_max: int,
+    ) -> None:
+        self._name = name
+        self._router = router
+        self._processors = processors
         self._clock_ms = clock_ms
         self._retention_ms = retention_ms
         self._records_max = records_max
@@ -109,9 +120,7 @@ class AuditTable:
             self._dropped += 1
             return
         record_id, now_ms = secrets.token_bytes(RECORD_ID_BYTES), self._clock_ms()
-        self._enqueue(
-            AuditRecord(record_id, now_ms, caller, self._node.name, operation, target, outcome, detail, service)
-        )
+        self._enqueue(AuditRecord(record_id, now_ms, caller, self._name, operation, target, outcome, detail, service))
 
     async def flush(self) -> None:
         """Wait until the records that were appended so far are in the table or, failing that, in the file."""
@@ -123,7 +132,7 @@ class AuditTable:
 
     async def serve(self, records: tuple[AuditRecord, ...]) -> None:
         """Handle STORE_AUDIT. Raises AdminError."""
-        await self._submit(self._node.processors[CATALOG_PARTITION], records)
+        await self._submit(self._processors[CATALOG_PARTITION], records)
 
     def _enqueue(self, record: AuditRecord) -> None:
         self._pending[record.id] = record
@@ -161,9 +170,9 @@ class AuditTable:
             logger.log(level, "audit records wait on this node until they can be stored: %s", error, exc_info=traceback)
 
     async def _store(self, records: tuple[AuditRecord, ...]) -> None:
-        router = self._node.router
+        router = self._router
         if router.alone:
-            await self._submit(self._node.processors[CATALOG_PARTITION], records)
+            await self._submit(self._processors[CATALOG_PARTITION], records)
         else:
             await STORE_AUDIT.at_leader(router, CATALOG_PARTITION, records, seconds_max=STORE_SECONDS_MAX)
 
@@ -193,7 +202,7 @@ class AuditTable:
         loop, expiry_due = asyncio.get_running_loop(), 0.0
         while True:
             await asyncio.sleep(SETTINGS_CHECK_SECONDS)
-            processor = self._node.processors.get(CATALOG_PARTITION)
+            processor = self._processors.get(CATALOG_PARTITION)
             if processor is None or not processor.is_leading:
                 continue
             applied = tuple(processor.storage.get(t.META, b"", name) for name in SETTINGS)

@@ -44,7 +44,8 @@ class TokenAudit:
             logger.warning("all tokens are recorded as new, because %s can't be read: %s", self._file, error)
         self._compare(entries)
         if self._tokens is not None:
-            self._tokens.on_denied, self._tokens.on_changed = self._denials.report, self._compare
+            self._tokens.denied.subscribe(self._denials.report)
+            self._tokens.changed.subscribe(self._compare)
         self._task = asyncio.create_task(self._watch())
 
     async def close(self) -> None:

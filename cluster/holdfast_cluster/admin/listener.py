@@ -17,6 +17,7 @@ import json
 import logging
 import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Literal, NamedTuple, NotRequired, Protocol, TypedDict
 from urllib.parse import parse_qs
 
@@ -37,25 +38,21 @@ _FOR_ANY_TOKEN = (*PROBES, b"/version")
 _PREFIX = re.compile(rb"^/v[2-5](?=/)")
 
 
-class NodeStatus(Protocol):
+@dataclass(frozen=True, kw_only=True)
+class NodeStatus:
     """The status that a node of any role reports about itself."""
 
     name: str
     cluster: str
     security: Security
     fatal: asyncio.Future[BaseException]
-
-    @property
-    def ingress_url(self) -> str | None:
-        """The URL at which clients call services, or None if the node has no ingress."""
-
-    def readiness(self) -> tuple[bool, dict[str, str]]:
-        """Return whether the node is ready, and its role in each partition or log."""
-
-    def write_problems(self) -> list[str]:
-        """Describe the full disks and stalled public logs."""
-
-    def readings(self) -> list[Reading]: ...
+    ingress_url: Callable[[], str | None]
+    """Returns None if the node has no ingress."""
+    readiness: Callable[[], tuple[bool, dict[str, str]]]
+    """Returns whether the node is ready, and its role in each partition or log."""
+    write_problems: Callable[[], list[str]]
+    """Describes the full disks and stalled public logs."""
+    readings: Callable[[], list[Reading]]
 
 
 class ServerReadiness(NamedTuple):
@@ -210,7 +207,7 @@ class AdminHttp:
             "cluster": self._node.cluster,
             "min_admin_api_version": 2,
             "max_admin_api_version": 5,
-            "ingress_endpoint": self._node.ingress_url,
+            "ingress_endpoint": self._node.ingress_url(),
             "features": {},
         }
         responder.respond(200, JSON_TYPE, json.dumps(body).encode())

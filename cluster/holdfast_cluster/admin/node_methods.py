@@ -8,21 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.leader_requests import SECONDS_MAX, at_leader
+from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
+from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.router import Router
 
 T = TypeVar("T")
 MessageT = TypeVar("MessageT", bound=Message)
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
-
-Handlers = dict[str, Callable[[bytes], Awaitable[bytes]]]
-"""By method name, the function that takes the encoded request and returns the encoded response."""
 
 
 @dataclass(frozen=True)
@@ -54,14 +52,6 @@ class NodeMethod(Generic[RequestT, ResponseT]):
     request: Encoding[RequestT]
     response: Encoding[ResponseT]
 
-    def served_by(self, implementation: Callable[[RequestT], Awaitable[ResponseT]]) -> Handlers:
-        """Return the method's entry for a node's handlers. The implementation raises AdminError to refuse."""
-
-        async def serve(request: bytes) -> bytes:
-            return self.response.encode(await implementation(self.request.decode(request)))
-
-        return {self.name: serve}
-
     async def at_leader(
         self,
         router: Router,
@@ -77,3 +67,31 @@ class NodeMethod(Generic[RequestT, ResponseT]):
             router, partition, self.name, encoded, waits_for_majority=waits_for_majority, seconds_max=seconds_max
         )
         return self.response.decode(response)
+
+
+class MethodTable:
+    """The methods that a node serves. It is built first, because the components that serve them also call them."""
+
+    def __init__(self) -> None:
+        self._handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+
+    def serve(
+        self, method: NodeMethod[RequestT, ResponseT], implementation: Callable[[RequestT], Awaitable[ResponseT]]
+    ) -> None:
+        """Add a method. Its implementation raises AdminError to refuse."""
+
+        async def handle(request: bytes) -> bytes:
+            return method.response.encode(await implementation(method.request.decode(request)))
+
+        self.serve_encoded(method, handle)
+
+    def serve_encoded(self, method: NodeMethod[Any, Any], handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+        """Add a method whose handler applies the method's encodings itself, for example in a thread."""
+        assert method.name not in self._handlers, f"{method.name} is served already"
+        self._handlers[method.name] = handler
+
+    async def answer(self, method: str, request: bytes) -> bytes:
+        """Raises AdminError."""
+        if method not in self._handlers:
+            raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
+        return await self._handlers[method](request)

@@ -1,8 +1,6 @@
 """Admin requests to a specific node, about its own replicas or observations, regardless of leadership.
 
 They use the same messages as requests to a partition's leader (see `leader_requests`), on a separate channel.
-
-A request is called a *question*, and travels in `Asked`; its *answer* returns in `Answered`, with the same number.
 """
 
 from __future__ import annotations
@@ -10,18 +8,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import Sequence
 
 import grpc
 import msgspec
 
 from holdfast_cluster.admin.leader_requests import error_from_refusal
 from holdfast_cluster.admin.node_methods import NodeMethod, RequestT, ResponseT
-from holdfast_cluster.core.coordination.metadata import Metadata, NodeState
-from holdfast_cluster.core.metrics.attention import Attention
-from holdfast_cluster.core.metrics.history import History
-from holdfast_cluster.core.placement.reconciler import Reconciler
 from holdfast_cluster.core.routing.admin_error import AdminError, Unavailable
 from holdfast_cluster.core.routing.links import Channel, Links
 from holdfast_cluster.core.routing.local_leader import Administration
@@ -35,76 +28,11 @@ from holdfast_cluster.core.routing.messages import (
     decode,
     encode,
 )
-from holdfast_cluster.core.routing.router import Router
-from holdfast_log.node.log_node import LogNode
-from holdfast_log.types import server_of
-from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_partition_processor.endpoints.watch import EndpointWatch
-from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.mover import Mover
-from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.stalled import StalledInvocations
 
 logger = logging.getLogger(__name__)
 
 SECONDS_MAX = 25.0
 """Shorter than the deadline of the original request, so that its error can name the node that did not respond."""
-
-
-class AdminNode(Protocol):
-    """The part of `Node` that admin operations use."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def cluster(self) -> str: ...
-    @property
-    def started_at_ms(self) -> int: ...
-    @property
-    def processors(self) -> Mapping[int, PartitionProcessor]: ...
-    @property
-    def invokers(self) -> Mapping[int, Invoker]: ...
-    @property
-    def movers(self) -> Mapping[int, Mover]: ...
-    @property
-    def catalog(self) -> Catalog: ...
-    @property
-    def may_have_namespaces(self) -> bool: ...
-    async def confirm_catalog(self) -> bool:
-        """Wait briefly until the catalog holds all that was registered before this call. Return whether it does."""
-
-    async def spread_catalog(self) -> None:
-        """Wait until each other node has the same catalog or is found to be unreachable."""
-
-    @property
-    def router(self) -> Router: ...
-    @property
-    def others(self) -> NodeRequests | None:
-        """None in a cluster of one node, and until the node is connected."""
-
-    @property
-    def log(self) -> LogNode | None: ...
-    @property
-    def metadata(self) -> Metadata | None: ...
-    @property
-    def reconciler(self) -> Reconciler | None: ...
-    @property
-    def attention(self) -> Attention: ...
-    @property
-    def history(self) -> History: ...
-    @property
-    def stalled(self) -> Mapping[int, StalledInvocations]: ...
-    @property
-    def endpoints(self) -> EndpointWatch: ...
-    @property
-    def sessions(self) -> EndpointSessions: ...
-
-
-def check_started(node: AdminNode) -> None:
-    """Raise Unavailable while a sole node applies its log. After a crash, its tables lack acknowledged writes."""
-    if not all(each.has_led or each.failure is not None for each in node.processors.values()):
-        raise Unavailable("this node is starting, and has not applied its log yet")
 
 
 class NodeRequests:
@@ -120,16 +48,30 @@ class NodeRequests:
         links.listen(Channel.ADMINISTRATION, self)
 
     async def call(self, node: str, method: NodeMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Run a method that concerns no particular partition on another node. Raises AdminError."""
-        return method.response.decode(await self.ask(node, 0, method.name, method.request.encode(request)))
+        """Run a method on another node. Raises AdminError."""
+        return method.response.decode(await self.ask(node, method.name, method.request.encode(request)))
 
-    async def ask(self, node: str, partition: int, method: str, request: bytes) -> bytes:
+    async def call_each(
+        self, nodes: Sequence[str], method: NodeMethod[RequestT, ResponseT], request: RequestT, *, seconds_max: float
+    ) -> dict[str, ResponseT | None]:
+        """Return each node's response, or None if it refuses, lacks the method, or does not respond in time."""
+
+        async def call(node: str) -> ResponseT | None:
+            try:
+                async with asyncio.timeout(seconds_max):
+                    return await self.call(node, method, request)
+            except (AdminError, TimeoutError):
+                return None
+
+        return dict(zip(nodes, await asyncio.gather(*map(call, nodes)), strict=True))
+
+    async def ask(self, node: str, method: str, request: bytes) -> bytes:
         """Run a method on another node and return the serialized response. Raises AdminError."""
         number = next(self._numbers)
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._pending[number] = node, answer
         try:
-            if not self._send(node, Asked(number, partition, Administer(method, request))):
+            if not self._send(node, Asked(number, partition=0, question=Administer(method, request))):
                 raise Unavailable(f"{node} can't be reached")
             async with asyncio.timeout(SECONDS_MAX):
                 received = await answer
@@ -183,33 +125,3 @@ class NodeRequests:
 
     def _send(self, node: str, message: Asked | Answered) -> bool:
         return self._links.send(node, Channel.ADMINISTRATION, [encode(message)])
-
-
-ANSWER_SECONDS_MAX = 2.0
-
-
-async def ask_other_nodes(
-    node: AdminNode,
-    method: NodeMethod[RequestT, ResponseT],
-    request: RequestT,
-    *,
-    server: str = "",
-) -> dict[str, ResponseT | None]:
-    """Run a method on all other nodes, or only on the processes of ``server``, and return the responses by node name.
-
-    The response is None for a node that does not respond or does not have the method.
-    """
-    others = node.others
-    if others is None or node.metadata is None:
-        return {}
-    rows = [row for row in node.metadata.view.nodes.values() if row.name != node.name]
-    names = [row.name for row in rows if row.state is not NodeState.REMOVED and server in ("", server_of(row.name))]
-
-    async def ask(name: str) -> ResponseT | None:
-        try:
-            async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                return await others.call(name, method, request)
-        except (AdminError, TimeoutError):
-            return None
-
-    return dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))

@@ -26,12 +26,14 @@ from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.audit_listing import AuditRpcs
 from holdfast_cluster.admin.audit_services import FIND_SERVICES, ServiceFinder
 from holdfast_cluster.admin.audit_table import STORE_AUDIT, AuditTable
+from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.findings import (
     backup_findings,
     trouble_findings,
     unresponsive_findings,
 )
 from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE, ClusterHistory, cluster_history
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
     TROUBLES_OF_NODE,
     ClusterAdmin,
@@ -45,7 +47,7 @@ from holdfast_cluster.admin.cluster.pause import (
     set_cluster_paused,
     set_partition_paused,
 )
-from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, answer_count
+from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.rpcs import DeploymentRpcs
 from holdfast_cluster.admin.deployments.view import (
     service_message,
@@ -72,12 +74,12 @@ from holdfast_cluster.admin.invocations.steering import (
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_detail
 from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
 from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB
-from holdfast_cluster.admin.leader_requests import SECONDS_MAX, UNKNOWN_METHOD, at_leader
+from holdfast_cluster.admin.leader_requests import SECONDS_MAX, at_leader
 from holdfast_cluster.admin.limits import pause_service, resume_service, set_limit
 from holdfast_cluster.admin.namespaces.rpcs import NamespaceRpcs
 from holdfast_cluster.admin.namespaces.steps import NAMESPACE_STEP, NamespaceSteps
-from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import check_started
+from holdfast_cluster.admin.node_core import NodeCore, check_started
+from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
 from holdfast_cluster.admin.operations import (
     Audit,
     Operation,
@@ -88,18 +90,18 @@ from holdfast_cluster.admin.operations import (
     operations_of,
 )
 from holdfast_cluster.admin.schedules.management import ScheduleAdmin
-from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.state import StateAdmin
-from holdfast_cluster.admin.waits.blockages import BlockageWatch
 from holdfast_cluster.admin.waits.inquiry import ASK_ABOUT_WAITS, EXPLAIN, serve_question
 from holdfast_cluster.admin.waits.rpcs import WaitRpcs
+from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.ingress.id_generator import IdGenerator
-from holdfast_cluster.core.metrics.attention import BLOCKAGES
-from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden, InvalidRequest, Unavailable
+from holdfast_cluster.core.metrics.attention import BLOCKAGES, Attention
+from holdfast_cluster.core.metrics.history import Slots
+from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden, InvalidRequest
 from holdfast_cluster.core.routing.local_leader import STREAM_PAGE_BYTES
 from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_cluster.core.security.denials import Denial
@@ -158,67 +160,67 @@ def _partition_of_state_page(self: AdminServicer, request: pb.ListStateRequest) 
     return self._state.first_partition(request)
 
 
-async def _no_queries(request: pb.QueryRequest, caller: Caller) -> pb.QueryResponse:
-    raise Unavailable("this node answers no queries")
-
-
 class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitRpcs):
     """Implements the Admin service of admin.proto on one node."""
 
-    _node: ServedNode
-
     def __init__(
         self,
-        node: ServedNode,
-        config: Config | None = None,
-        deny: Callable[[Denial], None] = lambda _: None,
+        node: NodeCore,
+        config: Config,
         *,
-        cluster: ClusterAdmin | None = None,
-        query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]] = _no_queries,
+        deployments: DeploymentAdmin,
+        cluster: ClusterAdmin,
+        kafka: KafkaAdmin,
+        sources: SourceRegistry,
+        attention: Attention,
+        backup: NodeBackup | None,
+        query: Callable[[pb.QueryRequest, Caller], Awaitable[pb.QueryResponse]],
+        deny: Callable[[Denial], None],
     ) -> None:
         self.deny = deny
         """Reports a request that its token does not allow, and that gets no audit record otherwise."""
-        self._node, config = node, config or Config()
-        self.cluster = cluster or ClusterAdmin(node)
+        self.cluster = cluster
+        self._node = node
+        self._deployments = deployments
+        self._kafka = kafka
+        self._sources = sources
+        self._attention = attention
+        self._query = query
+        self.backups = BackupAdmin(node, backup, config.log.public_logs)
+        self._maintenance = ReplicaMaintenance(node.name, node.log, node.processors, node.others, node.methods)
         self._state = StateAdmin(node.processors, node.router.partitions)
-        self._kafka = KafkaAdmin(node.processors, lambda: node.catalog)
         self._bookmarks = BookmarkStore(node.processors)
-        self._sources = SourceRegistry(node.processors, lambda: self._kafka.plan().subscriptions)
-        node.attention.sources = self._sources.states
-        self.blockages = BlockageWatch(node, config.invoker.stuck_after_ms)
-        node.attention.blockages = self.blockages.troubles
-        self._schedules = ScheduleAdmin(node.processors, node.router.partitions, lambda: node.catalog)
-        node.router.administration = self.administration
-        node.router.lost_majority = self.cluster.lost_majority
+        self._schedules = ScheduleAdmin(node.processors, node.router.partitions, node.deployments.current)
         self._new_id = IdGenerator(wall_clock_ms)
-        self.audit_table = AuditTable(node, wall_clock_ms, config.audit.retention_ms, config.audit.records_max)
-        services = ServiceFinder(node)
+        self.audit_table = AuditTable(
+            node.name,
+            node.router,
+            node.processors,
+            clock_ms=wall_clock_ms,
+            retention_ms=config.audit.retention_ms,
+            records_max=config.audit.records_max,
+        )
+        services = ServiceFinder(node.router, node.processors, node.deployments.current)
         self.audit = AuditLog(self.audit_table, services)
-        self.erasures = ErasureTracker(node, config, self.audit)
+        self.erasures = ErasureTracker(node, config, self.audit, self._maintenance, backup)
         job_parts = JobParts(node, self._new_id)
         super().__init__(node, job_parts, self._query_as, wall_clock_ms, config.jobs.retention_ms)
-        self.internal_methods: Handlers = {
-            **COUNT_INVOCATIONS.served_by(partial(answer_count, node)),
-            **ASK_ABOUT_WAITS.served_by(partial(serve_question, node)),
-            EXPLAIN: self.explain_to_earlier_release,
-            **namespace_rules.CHECK_NAMESPACES.served_by(partial(namespace_rules.serve_check, node)),
-            **STATUS_OF_NODE.served_by(self._serve_status),
-            **TROUBLES_OF_NODE.served_by(self._serve_troubles),
-            **node.backup_admin.between_nodes,
-            **HISTORY_OF_NODE.served_by(self._serve_history),
-            **WORKERS_OF_NODE.served_by(self._serve_workers),
-            **STEER_BATCH.served_by(self._serve_steer_batch),
-            **JOB_STEP.served_by(job_parts.serve),
-            **NAMESPACE_STEP.served_by(NamespaceSteps(node).serve),
-            **CHANGE_JOB.served_by(self.serve_job_change),
-            **STORE_AUDIT.served_by(self.audit_table.serve),
-            **FIND_SERVICES.served_by(services.serve),
-            **self.erasures.internal_methods,
-            **PAUSE_PARTITION.served_by(partial(set_partition_paused, node, paused=True)),
-            **RESUME_PARTITION.served_by(partial(set_partition_paused, node, paused=False)),
-        }
-        """Handlers of the internal methods that nodes call on each other, in addition to the rpcs."""
-        self._query = query
+        node.methods.serve(COUNT_INVOCATIONS, partial(answer_count, node))
+        node.methods.serve(ASK_ABOUT_WAITS, partial(serve_question, node))
+        node.methods.serve(namespace_rules.CHECK_NAMESPACES, partial(namespace_rules.serve_check, node))
+        node.methods.serve(STATUS_OF_NODE, self._serve_status)
+        node.methods.serve(TROUBLES_OF_NODE, self._serve_troubles)
+        node.methods.serve(HISTORY_OF_NODE, self._serve_history)
+        node.methods.serve(WORKERS_OF_NODE, self._serve_workers)
+        node.methods.serve(STEER_BATCH, self._serve_steer_batch)
+        node.methods.serve(JOB_STEP, job_parts.serve)
+        node.methods.serve(NAMESPACE_STEP, NamespaceSteps(node).serve)
+        node.methods.serve(CHANGE_JOB, self.serve_job_change)
+        node.methods.serve(STORE_AUDIT, self.audit_table.serve)
+        node.methods.serve(FIND_SERVICES, services.serve)
+        node.methods.serve(PAUSE_PARTITION, partial(set_partition_paused, node, paused=True))
+        node.methods.serve(RESUME_PARTITION, partial(set_partition_paused, node, paused=False))
+        node.methods.serve(EXPLAIN, self.explain_to_earlier_release)
 
     # ------------------------------------------------------------ services
 
@@ -235,12 +237,12 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     @operation(READ, restriction=restrictions.get_service, leader_of=catalog_partition)
     async def GetService(self, request: pb.GetServiceRequest) -> pb.Service:
-        return service_message(self._node.catalog, self._node.deployment_admin.service(request.name))
+        return service_message(self._node.catalog, self._deployments.service(request.name))
 
     @operation(ADMINISTER, restriction=restrictions.named_service, leader_of=catalog_partition)
     async def ConfigureService(self, request: pb.ConfigureServiceRequest) -> pb.Service:
-        await self._node.deployment_admin.configure(request.service, request.handler, request.set, request.reset)
-        return service_message(self._node.catalog, self._node.deployment_admin.service(request.service))
+        await self._deployments.configure(request.service, request.handler, request.set, request.reset)
+        return service_message(self._node.catalog, self._deployments.service(request.service))
 
     # ------------------------------------------------------------ invocations
 
@@ -427,7 +429,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     )
     async def PauseService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
         """Start no more attempts of a service. Its calls are accepted, and wait."""
-        self._node.deployment_admin.service(request.service)
+        self._deployments.service(request.service)
         response = await pause_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
         await self._node.spread_catalog()
         return response
@@ -440,7 +442,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     )
     async def ResumeService(self, request: pb.ServicePauseRequest) -> pb.ServicePauseResponse:
         """Let a paused service run again, under the limits that it had before."""
-        self._node.deployment_admin.service(request.service)
+        self._deployments.service(request.service)
         response = await resume_service(self._node.processors[CATALOG_PARTITION], self._node.catalog.flows, request)
         await self._node.spread_catalog()
         return response
@@ -501,7 +503,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
             status.troubles.extend((await self._troubles()).troubles)
             return status
         problems, findings, backup, workers, _ = await asyncio.gather(
-            self._complete_troubles(), self.cluster.problems(), node.backup_admin.status(),
+            self._complete_troubles(), self.cluster.problems(), self.backups.status(),
             list_workers(node), add_other_processes(status, node),
         )  # fmt: skip
         status.troubles.extend(problems.troubles)
@@ -517,23 +519,21 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     async def _complete_troubles(self) -> pb.ListTroublesResponse:
         node, found = self._node, await self._troubles()
-        troubles = await with_workerless_invocations(node, node.deployment_admin, found.troubles)
+        troubles = await with_workerless_invocations(node, self._deployments, found.troubles)
         return pb.ListTroublesResponse(troubles=troubles, silent=found.silent)
 
     def _unresponsive(self, problems: pb.ListTroublesResponse) -> list[pb.Finding]:
-        rows = () if self._node.metadata is None else self._node.metadata.view.nodes.values()
+        rows = self._node.metadata.view.nodes.values()
         return list(unresponsive_findings(problems.silent, {row.name for row in rows if row.alive}))
 
     async def _troubles(self) -> pb.ListTroublesResponse:
-        return await cluster_troubles(self._node)
+        return await cluster_troubles(self._node, self._attention)
 
     # ------------------------------------------------------------ the cluster
 
     @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, caller: Caller) -> pb.ClusterStatus:
-        status, problems, backup = await asyncio.gather(
-            self.cluster.status(), self._troubles(), self._node.backup_admin.status()
-        )
+        status, problems, backup = await asyncio.gather(self.cluster.status(), self._troubles(), self.backups.status())
         status.findings.extend(backup_findings(backup))
         if caller.namespaces is not None:
             restrictions.retain(problems.troubles, partial(restrictions.confine_trouble, caller, self._node.catalog))
@@ -577,27 +577,27 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/snapshot")
     async def SnapshotPartition(self, request: pb.SnapshotPartitionRequest) -> pb.SnapshotPartitionResponse:
         """Write a partition's tables to disk now."""
-        return await self._node.maintenance.snapshot(request)
+        return await self._maintenance.snapshot(request)
 
     @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/trim")
     async def TrimPartition(self, request: pb.TrimPartitionRequest) -> pb.TrimPartitionResponse:
         """Remove the log entries of a partition that durable snapshots cover."""
-        return await self._node.maintenance.trim(request)
+        return await self._maintenance.trim(request)
 
     @operation(OPERATE, leader_of=_named_partition, rest="POST /cluster/partitions/{partition}/verify")
     async def VerifyPartition(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
         """Compare the replicas of a partition."""
-        return await self._node.maintenance.verify(request)
+        return await self._maintenance.verify(request)
 
     @operation(READ, rest="GET /backup")
     async def GetBackupStatus(self, request: pb.GetBackupStatusRequest) -> pb.BackupStatus:
         """Report which times the continuous backup can restore, and how far it lags."""
-        return await self._node.backup_admin.status()
+        return await self.backups.status()
 
     @operation(OPERATE, rest="POST /backup/flush")
     async def FlushBackup(self, request: pb.FlushBackupRequest) -> pb.FlushBackupResponse:
         """Wait some seconds for everything that was acknowledged so far to be in the backup's store."""
-        return await self._node.backup_admin.flush(request.id)
+        return await self.backups.flush(request.id)
 
     # ------------------------------------------------------------ running operations
 
@@ -654,11 +654,9 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     async def administration(self, method: str, request: bytes) -> bytes:
         """Run a request that a node has forwarded to this one as a partition's leader. Raises AdminError."""
-        if method in self.internal_methods:
-            return await self.internal_methods[method](request)
         operation = OPERATIONS.get(method)
         if operation is None or operation.leader_of is None:
-            raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
+            return await self._node.methods.answer(method, request)
         response: Message = await operation.implementation(self, operation.request_type.FromString(request))
         return response.SerializeToString()
 
@@ -692,8 +690,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def history(self, minutes: int, caller: Caller) -> ClusterHistory:
         return await cluster_history(self._node, minutes, caller)
 
-    async def _serve_history(self, minutes: int) -> bytes:
-        return self._node.history.encoded(minutes)
+    async def _serve_history(self, minutes: int) -> Slots:
+        return self._node.history.slots(minutes)
 
     def change_mark(self) -> str:
         """Return a string that changes whenever this node observes a change in the cluster.
@@ -704,14 +702,14 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         parts = [f"{number}.{each.applied_index}" for number, each in processors.items()]
         unseen = int(time.time() // REMOTE_CHANGE_SECONDS) if len(processors) < router.partitions else 0
         led = sum(map(router.is_led, range(router.partitions)))
-        alive = 0 if metadata is None else sum(row.alive for row in metadata.view.nodes.values())
+        alive = sum(row.alive for row in metadata.view.nodes.values())
         return "-".join((*parts, f"{led}.{alive}.{unseen}"))
 
     async def _serve_status(self, _: None) -> pb.StatusResponse:
         return local_status(self._node)
 
     async def _serve_troubles(self, _: None) -> pb.ListTroublesResponse:
-        return local_troubles(self._node)
+        return local_troubles(self._attention)
 
     async def _confirmed_partitions(self) -> dict[int, PartitionProcessor]:
         """Return the local partitions that are confirmed to contain everything that has been acknowledged."""

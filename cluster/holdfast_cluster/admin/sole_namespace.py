@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError, Unavailable
 
 T = TypeVar("T")
 
 
-async def read(node: AdminNode, run: Callable[[bool], Awaitable[T]]) -> T:
+async def read(node: NodeCore, run: Callable[[bool], Awaitable[T]]) -> T:
     """Return the result of a read, which may run twice. Raises AdminError."""
     if not node.may_have_namespaces:
         try:
@@ -32,10 +32,10 @@ async def read(node: AdminNode, run: Callable[[bool], Awaitable[T]]) -> T:
     return await run(True)
 
 
-async def change(node: AdminNode, run: Callable[[bool], Awaitable[T]]) -> T:
+async def change(node: NodeCore, run: Callable[[bool], Awaitable[T]]) -> T:
     """Return the result of a change, which runs once. Raises AdminError."""
     return await run(node.may_have_namespaces or not await _is_confirmed(node))
 
 
-async def _is_confirmed(node: AdminNode) -> bool:
-    return (node.router.alone or await node.confirm_catalog()) and not node.may_have_namespaces
+async def _is_confirmed(node: NodeCore) -> bool:
+    return (node.router.alone or await node.deployments.confirm()) and not node.may_have_namespaces

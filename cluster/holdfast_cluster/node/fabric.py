@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast_cluster.core.config.addresses import ClientAddresses
 from holdfast_cluster.core.config.config import Config, NodeConfig
 from holdfast_cluster.core.config.rules import parse_members
 from holdfast_cluster.core.coordination.changes import Announce, Found
@@ -45,7 +46,6 @@ from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_proto.text import format_address
 
 
 class Fabric(msgspec.Struct, frozen=True):
@@ -56,10 +56,10 @@ class Fabric(msgspec.Struct, frozen=True):
     transport: NetworkTransport
     links: Links
 
-    def requests(self, router: Router, grpc_port: int, catalog: CatalogCache | None = None) -> RemoteNodes:
+    def requests(self, router: Router, addresses: ClientAddresses, catalog: CatalogCache | None = None) -> RemoteNodes:
         """Enable the forwarding of requests between this node and the others."""
         host = self.transport.address.rpartition(":")[0]
-        return RemoteNodes(self.links, router, f"{host}:{grpc_port}", catalog)
+        return RemoteNodes(self.links, router, lambda: f"{host}:{addresses.port('grpc')}", catalog)
 
     def start(self, log: LogNode) -> None:
         """Connect the links. Register all receivers first, because peers send their first message only once."""
@@ -126,12 +126,18 @@ async def _listen(config: Config, tls: Tls | None) -> NetworkTransport:
     try:
         await transport.listen(listen.host, listen.fabric)
     except OSError as error:
-        raise cannot_listen("listener for other nodes", "listen.fabric_port", listen.host, listen.fabric,
-                            error) from error  # fmt: skip
+        raise cannot_listen("fabric", listen.host, listen.fabric, error) from error
     return transport
 
 
-async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, has_siblings: bool = False) -> LogNode:
+async def open_log(
+    config: Config,
+    partitions: int,
+    fabric: Fabric | None,
+    *,
+    has_siblings: bool,
+    on_fatal: Callable[[BaseException], None],
+) -> LogNode:
     """Open the log, with a group for each partition and each public log. Raises LogError or OSError.
 
     The groups start on all of `cluster.nodes`; a node that joins gets its share later. ``fabric`` is closed on failure.
@@ -150,6 +156,7 @@ async def open_log(config: Config, partitions: int, fabric: Fabric | None, *, ha
             options=LogOptions(segment_bytes=config.log.segment_size_bytes),
             transport=None if fabric is None else fabric.transport,
             members=lambda group: configuration,
+            on_fatal=on_fatal,
         )
     except BaseException:
         if fabric is not None:
@@ -198,24 +205,18 @@ class WrongCluster(LogError):
     """This node can't take part in the cluster that it found."""
 
 
-def coordinate(
+def build_coordination(
     config: Config,
     fabric: Fabric | None,
     *,
-    http: int,
-    grpc: int,
-    admin: int,
     clock_ms: Callable[[], int],
     fail: Callable[[BaseException], None],
     layout: ProcessLayout | None,
 ) -> Coordination:
-    """Start the coordination and connect to every announced node. ``fail`` receives errors that stop the node."""
+    """Return a coordination that connects to every announced node. ``fail`` receives errors that stop the node."""
     name, founders = config.node.name, parse_members(config.cluster.nodes)
-    own = "" if fabric is None or config.cluster.on_unix_sockets else fabric.transport.address
-    host = own.rpartition(":")[0] or config.listen.host
-    addresses = Addresses(own, format_address(host, http), format_address(host, grpc), format_address(host, admin))
     coordination = Coordination(
-        Announce(name, addresses, format_location(config.cluster.zone, config.cluster.machine), clock_ms()),
+        name,
         list(founders) or ([] if config.cluster.join else [name]),
         Found(clock_ms(), config.node.partitions, config.cluster.replication, founders=founders),
         links=None if fabric is None else fabric.links,
@@ -231,8 +232,15 @@ def coordinate(
         known: set[str] = set()
         coordination.subscribe(lambda: _connect(fabric, coordination, known))
     coordination.subscribe(lambda: _check(config, coordination, fail))
-    coordination.start()
     return coordination
+
+
+def announcement(config: Config, fabric: Fabric | None, clients: ClientAddresses, now_ms: int) -> Announce:
+    """Return what this node tells the cluster about itself, once its listeners are bound."""
+    own = "" if fabric is None or config.cluster.on_unix_sockets else fabric.transport.address
+    host = own.rpartition(":")[0]
+    addresses = Addresses(own, clients.of("http", host), clients.of("grpc", host), clients.of("admin", host))
+    return Announce(config.node.name, addresses, format_location(config.cluster.zone, config.cluster.machine), now_ms)
 
 
 def _connect(fabric: Fabric, coordination: Coordination, known: set[str]) -> None:

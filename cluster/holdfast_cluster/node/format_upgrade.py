@@ -10,10 +10,32 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+from holdfast_cluster.admin.node_core import NodeCore
+from holdfast_cluster.core.coordination.metadata import NodeState
+from holdfast_log.types import server_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 
 RETRY_SECONDS = 0.5
 """Interval between checks while a node runs an earlier release or has not connected."""
+
+
+def nodes_behind(node: NodeCore, entry_format: int) -> list[str]:
+    """Return the cluster members that may be unable to read entries of this format."""
+    if node.router.alone:
+        return []
+    known = (node.metadata.view if node.metadata.view.founded else node.metadata.expected).nodes
+    if not known:
+        return ["another node"]
+    # All processes of a server run the same release.
+    servers = {server_of(row.name) for row in known.values() if row.state is not NodeState.REMOVED}
+    return [name for name in sorted(servers - {server_of(node.name)}) if node.log.format_of(name) < entry_format]
+
+
+def cluster_behind(node: NodeCore, entry_format: int) -> list[str]:
+    """Like `nodes_behind`, but a member that is down does not count once a partition here has recorded the format."""
+    if any(each.has_format(entry_format) for each in node.processors.values()):
+        return []
+    return nodes_behind(node, entry_format)
 
 
 class FormatUpgrade:

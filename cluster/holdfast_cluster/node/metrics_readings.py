@@ -1,23 +1,23 @@
 """Collects the counters of a node's components for each scrape of /metrics.
 
-A `Reading` is one sample of a metric that `metrics.catalog` declares. Each private function yields those of one
-component.
+A `Reading` is one sample of a metric that `metrics.catalog` declares. Each function yields those of one component.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from holdfast_cluster.admin.deployments.queues import local_queues, version_of
 from holdfast_cluster.admin.listener import NodeStatus
+from holdfast_cluster.admin.node_core import NodeCore
+from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.core.backup.archiver import Archiver
 from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.backup.recorder import Recorder
-from holdfast_cluster.core.coordination.coordination import Coordination
 from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress.ingress import Ingress
@@ -26,19 +26,12 @@ from holdfast_cluster.core.metrics.attention import Attention
 from holdfast_cluster.core.metrics.catalog import Metric, Reading
 from holdfast_cluster.core.public_log.public_logs import PublicLogs
 from holdfast_cluster.core.routing.admission import Admission
-from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.tokens import Refusal
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import public_log_group
-from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_partition_processor.endpoints.watch import EndpointWatch
-from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto.version import VERSION
@@ -53,73 +46,39 @@ LIMITS_SCANNED_MAX = 1_000
 STALLED_STATES = ("paused", "backing_off", "failing", "cut_off")
 
 
-class MeteredLogServer(NodeStatus, Protocol):
-    """The components that every node has, whatever its role."""
+class Collectors:
+    """The functions that yield a node's readings. It is built first, since the listener that serves them has some."""
 
-    admin: HttpServer
-    log: LogNode | None
-    public_logs: PublicLogs
+    def __init__(self) -> None:
+        self._collectors: list[Callable[[], Iterable[Reading]]] = []
 
+    def add(self, *collectors: Callable[[], Iterable[Reading]]) -> None:
+        self._collectors += collectors
 
-class MeteredNode(MeteredLogServer, Protocol):
-    """The components of `Node` that have metrics."""
-
-    attempts: AttemptCounts
-    attention: Attention
-    backup: NodeBackup | None
-    endpoints: EndpointWatch
-    http: HttpServer
-    ingress: Ingress
-    admission: Admission
-    invokers: dict[int, Invoker]
-    metadata: Coordination | None
-    processors: dict[int, PartitionProcessor]
-    router: Router
-    sessions: EndpointSessions
-    stalled: dict[int, StalledInvocations]
-    movers: dict[int, Mover]
-    traces: Exporter | None
-
-    @property
-    def catalog(self) -> Catalog: ...
+    def read(self) -> list[Reading]:
+        """Return the current value of every metric. This must run on the event loop, which owns the counters."""
+        return [reading for collect in self._collectors for reading in collect()]
 
 
-def read_log_server(server: MeteredLogServer) -> list[Reading]:
-    """Collect the readings of a node that serves only public logs."""
-    readings = [*_any_node(server), *_http(server.admin)]
-    if server.log is not None:
-        readings += _log_node(server.log, server.public_logs)
-    return readings
-
-
-def read_node(node: MeteredNode) -> list[Reading]:
-    """Collect the readings of a full node. This must run on the event loop, which owns the counters."""
-    readings = [
-        *_any_node(node),
-        Reading(m.DEPLOYMENTS, len(node.catalog.deployments)),
-        *_cluster(node),
-        *_ingress(node),
-        *_invoker(node),
-        *_overload(node),
-        *_http(node.http),
-        *_http(node.admin),
-    ]
-    readings += (Reading(m.SOURCE_STALLED, bool(each.problem), (each.name,)) for each in node.attention.sources())
-    if node.backup is not None:
-        readings += _backup(node.backup)
-    if node.traces is not None:
-        readings += (Reading(m.SPANS_EXPORTED, node.traces.exported), Reading(m.SPANS_DROPPED, node.traces.dropped))
+def of_core(node: NodeCore) -> Iterator[Reading]:
+    yield Reading(m.DEPLOYMENTS, len(node.catalog.deployments))
+    yield from _cluster(node)
     for processor in node.processors.values():
-        readings += _partition(processor)
-    readings.append(Reading(m.COMMIT_DURATION, _sum(each.counts.commit_latency for each in node.processors.values())))
-    if node.log is not None:
-        readings += _log_node(node.log, node.public_logs)
-        for processor in node.processors.values():
-            readings += _raft(node.log.group(processor.partition), processor.applied_index, str(processor.partition))
-    return readings
+        yield from _partition(processor)
+        yield from _raft(node.log.group(processor.partition), processor.applied_index, str(processor.partition))
+    yield Reading(m.COMMIT_DURATION, _sum(each.counts.commit_latency for each in node.processors.values()))
 
 
-def _backup(backup: NodeBackup) -> Iterator[Reading]:
+def of_sources(sources: SourceRegistry) -> Iterator[Reading]:
+    return (Reading(m.SOURCE_STALLED, bool(each.problem), (each.name,)) for each in sources.states())
+
+
+def of_traces(traces: Exporter) -> Iterator[Reading]:
+    yield Reading(m.SPANS_EXPORTED, traces.exported)
+    yield Reading(m.SPANS_DROPPED, traces.dropped)
+
+
+def of_backup(backup: NodeBackup) -> Iterator[Reading]:
     parts: list[Recorder | Archiver] = [backup.recorder, *backup.archivers.values()]
     yield Reading(m.BACKUP_LAG, max(part.lag_ms for part in parts) / 1_000)
     yield Reading(m.BACKUP_FAILING, sum(bool(part.problem) for part in parts))
@@ -129,7 +88,7 @@ def _backup(backup: NodeBackup) -> Iterator[Reading]:
     yield Reading(m.BACKUP_GAPS, backup.shared.gaps)
 
 
-def _any_node(node: NodeStatus) -> Iterator[Reading]:
+def of_status(node: NodeStatus) -> Iterator[Reading]:
     yield Reading(m.BUILD, 1, (VERSION, node.name, node.cluster))
     yield Reading(m.READY, node.readiness()[0] and not node.write_problems())
     for audience, tls in (("clients", node.security.clients), ("nodes", node.security.nodes)):
@@ -140,7 +99,7 @@ def _any_node(node: NodeStatus) -> Iterator[Reading]:
             yield Reading(m.REQUESTS_REFUSED, node.security.tokens.refused[refusal], (refusal.name.lower(),))
 
 
-def _log_node(log: LogNode, public_logs: PublicLogs) -> Iterator[Reading]:
+def of_log(log: LogNode, public_logs: PublicLogs) -> Iterator[Reading]:
     yield Reading(m.NODES_CONNECTED, len(log.peers()))
     yield Reading(m.NODES_DAMAGED, log.damaged_connections)
     yield from _journal(log)
@@ -151,9 +110,7 @@ def _log_node(log: LogNode, public_logs: PublicLogs) -> Iterator[Reading]:
         yield from _raft(log.group(public_log_group(public.number)), public.applied_index, f"log-{number}")
 
 
-def _cluster(node: MeteredNode) -> Iterator[Reading]:
-    if node.metadata is None:
-        return
+def _cluster(node: NodeCore) -> Iterator[Reading]:
     known = [row for row in node.metadata.view.nodes.values() if row.state is not NodeState.REMOVED]
     silent = sum(not row.alive for row in known)
     yield Reading(m.CLUSTER_NODES, silent, ("silent",))
@@ -161,36 +118,35 @@ def _cluster(node: MeteredNode) -> Iterator[Reading]:
         yield Reading(m.CLUSTER_NODES, sum(row.alive and row.state is state for row in known), (state.value,))
 
 
-def _ingress(node: MeteredNode) -> Iterator[Reading]:
-    yield Reading(m.REQUESTS_OUTSTANDING, node.ingress.outstanding)
-    yield Reading(m.REQUESTS_LEADERLESS, node.router.waiting)
-    for labels, latency in node.ingress.latency.handlers.items():
+def of_ingress(ingress: Ingress) -> Iterator[Reading]:
+    yield Reading(m.REQUESTS_OUTSTANDING, ingress.outstanding)
+    yield Reading(m.REQUESTS_LEADERLESS, ingress.router.waiting)
+    for labels, latency in ingress.latency.handlers.items():
         yield Reading(m.REQUEST_DURATION, _sum([latency]), labels)
 
 
-def _overload(node: MeteredNode) -> Iterator[Reading]:
+def of_admission(node: NodeCore, admission: Admission) -> Iterator[Reading]:
     services = dict.fromkeys(list(node.catalog.services)[:HANDLERS_MAX], 0)
     backlogs, refused = Counter[str](services), Counter[str](services)
     for invoker in node.invokers.values():
         for service, count in invoker.backlogs().items():
             label = service if service in services else "other"
             backlogs[label] = max(backlogs[label], count)
-    for service, refusals in node.admission.refusals.items():
+    for service, refusals in admission.refusals.items():
         refused[service if service in services else "other"] += refusals.count
-    yield Reading(m.REQUESTS_HELD, node.admission.held)
+    yield Reading(m.REQUESTS_HELD, admission.held)
     yield from (Reading(m.BACKLOG, count, (service,)) for service, count in backlogs.items())
     yield from (Reading(m.OVERLOAD_REFUSALS, count, (service,)) for service, count in refused.items())
 
 
-def _http(server: HttpServer) -> Iterator[Reading]:
+def of_http(server: HttpServer) -> Iterator[Reading]:
     for status, count in server.answers.items():
         yield Reading(m.HTTP_ANSWERS, count, (server.name, str(status)))
     yield Reading(m.HTTP_CONNECTIONS, len(server.connections), (server.name,))
     yield Reading(m.HTTP_REFUSED, server.refused_connections, (server.name,))
 
 
-def _invoker(node: MeteredNode) -> Iterator[Reading]:
-    counts = node.attempts
+def of_attempts(node: NodeCore, counts: AttemptCounts, attention: Attention) -> Iterator[Reading]:
     yield Reading(m.ATTEMPTS_STARTED, counts.started)
     yield Reading(m.ATTEMPT_DURATION, _sum([counts.duration]))
     for reason, count in counts.failures.items():
@@ -198,16 +154,16 @@ def _invoker(node: MeteredNode) -> Iterator[Reading]:
     yield Reading(m.ATTEMPTS_IN_FLIGHT, sum(invoker.in_flight for invoker in node.invokers.values()))
     yield Reading(m.ATTEMPTS_WAITING, sum(invoker.queued for invoker in node.invokers.values()))
     yield Reading(m.ENDPOINT_SESSIONS, node.sessions.sessions)
-    for deployment in node.attention.in_use():
+    for deployment in attention.in_use():
         up = node.endpoints.health(deployment).up
         if up is not None:
             yield Reading(m.ENDPOINT_UP, up, (deployment.address,))
     yield Reading(m.ATTEMPTS_HANDED_BACK, counts.handed_back)
     yield from _queues(node)
-    yield from _handlers(node)
+    yield from _handlers(node, counts)
 
 
-def _queues(node: MeteredNode) -> Iterator[Reading]:
+def _queues(node: NodeCore) -> Iterator[Reading]:
     """Yield the queues. The latest version of each service is always listed, so that an autoscaler finds its series."""
     services = dict(islice(node.catalog.services.items(), HANDLERS_MAX))
     lengths = {(name, version_of(service.deployment)): 0 for name, service in services.items()}
@@ -226,12 +182,12 @@ def _queues(node: MeteredNode) -> Iterator[Reading]:
     yield from _schedules(node)
 
 
-def _handlers(node: MeteredNode) -> Iterator[Reading]:
+def _handlers(node: NodeCore, counts: AttemptCounts) -> Iterator[Reading]:
     """Yield the per-handler metrics, including zeros, so that a gauge returns to 0 instead of going stale."""
-    names = list(node.attempts.handlers)
+    names = list(counts.handlers)
     labels = {name: name if number < HANDLERS_MAX else ("other", "other") for number, name in enumerate(names)}
     ended, stalled = Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
-    for name, attempts in node.attempts.handlers.items():
+    for name, attempts in counts.handlers.items():
         ended[*labels[name], "succeeded"] += attempts.succeeded
         ended[*labels[name], "failed"] += attempts.failed
         for state in STALLED_STATES:
@@ -258,7 +214,7 @@ def _handlers(node: MeteredNode) -> Iterator[Reading]:
         yield Reading(m.INVOCATIONS_STRANDED, count, (service,))
 
 
-def _schedules(node: MeteredNode) -> Iterator[Reading]:
+def _schedules(node: NodeCore) -> Iterator[Reading]:
     labels: dict[tuple[str, str], tuple[str, str]] = {}
     runs = Counter[tuple[str, ...]]()
     for processor in node.processors.values():
@@ -270,7 +226,7 @@ def _schedules(node: MeteredNode) -> Iterator[Reading]:
         yield Reading(m.SCHEDULE_RUNS, count, labelled)
 
 
-def _limits(node: MeteredNode) -> Iterator[Reading]:
+def _limits(node: NodeCore) -> Iterator[Reading]:
     services = dict.fromkeys(list(node.catalog.services)[:HANDLERS_MAX], 0)
     waiting = Counter[str](services)
     waits: dict[str, list[LatencyCounts]] = {}

@@ -12,14 +12,20 @@ from holdfast_log.runtime.tls import TlsError
 from holdfast_partition_processor.endpoints.http.request_identity import IdentityError
 from holdfast_proto.text import format_address
 
+_LISTENERS = {
+    "http": "HTTP ingress",
+    "grpc": "gRPC listener",
+    "admin": "admin listener",
+    "fabric": "listener for other nodes",
+}
+
 
 class CannotListen(OSError):
     """One of the node's listeners can't bind its address."""
 
 
-def cannot_listen(what: str, setting: str, host: str, port: int, error: OSError) -> CannotListen:
-    """Return the error for the listener ``what``, whose port is configured by ``setting``."""
-    place = format_address(host, port)
+def cannot_listen(listener: str, host: str, port: int, error: OSError) -> CannotListen:
+    what, setting, place = _LISTENERS[listener], f"listen.{listener}_port", format_address(host, port)
     if isinstance(error, socket.gaierror) or isinstance(error.__cause__, socket.gaierror):
         return CannotListen(f"the {what} can't listen on {place}: listen.host {host!r} is no address of this machine")
     reason = os.strerror(error.errno).lower() if error.errno else str(error)

@@ -16,14 +16,16 @@ STALLED_SECONDS = 5.0
 class WriteProblems:
     """It samples the logs when it is asked, so that appends pay nothing. A stall therefore takes two probes to show."""
 
-    def __init__(self, logs: Iterable[PublicLog]) -> None:
-        """``logs`` yields the public logs that the node hosts at the time."""
+    def __init__(self, log: LogNode, logs: Iterable[PublicLog], processors: Iterable[PartitionProcessor] = ()) -> None:
+        """``logs`` and ``processors`` yield those that the node hosts at the time."""
+        self._log = log
         self._logs = logs
+        self._processors = processors
         self._waiting: dict[int, tuple[int, float]] = {}  # by log with waiting entries: its commit index, since when
 
-    def find(self, log: LogNode | None, processors: Iterable[PartitionProcessor] = ()) -> list[str]:
-        found = [] if log is None or log.full is None else [f"the disk of the log is full: {log.full}"]
-        found += [problem for processor in processors if (problem := processor.tables_full) is not None]
+    def find(self) -> list[str]:
+        found = [] if self._log.full is None else [f"the disk of the log is full: {self._log.full}"]
+        found += [problem for processor in self._processors if (problem := processor.tables_full) is not None]
         return [*found, *self._log_problems()]
 
     def _log_problems(self) -> Iterator[str]:

@@ -47,7 +47,7 @@ class PartitionCounts:
         "succeeded",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, on_ended: Callable[[str, str, int, bool, int], None] | None = None) -> None:
         self.accepted = 0  # Commands that this node accepted as the leader.
         self.appended = 0  # Accepted commands that were appended to the log.
         self.applied = 0  # Commands applied to the tables, including those of other leaders.
@@ -55,7 +55,7 @@ class PartitionCounts:
         self.failed = 0
         self.moved = 0  # Invocations that this node has moved from a version without workers, as the leader.
         self.commit_latency = LatencyCounts()  # The time from appending a batch to applying it.
-        self.on_ended: Callable[[str, str, int, bool, int], None] | None = None
+        self.on_ended = on_ended
         """Called for ended invocations with their service, handler, duration in ms, failure flag and count."""
         self.limit_waits: dict[str, LatencyCounts] = {}
         """For each service, how long invocations waited for permits."""

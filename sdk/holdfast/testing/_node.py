@@ -21,6 +21,7 @@ from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.core.ingress.grpc_api import CODE_METADATA, INVOCATION_ID_METADATA, GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.core.routing.admin_error import AdminError, NotFound
+from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
@@ -97,8 +98,8 @@ class EngineNode:
             options=LogOptions(segment_bytes=SEGMENT_BYTES, disk_reserve_bytes=0),
             disk=self._disk,
             scheduler=self.process,
+            on_fatal=self._failed,
         )
-        self._log.on_fatal = self._failed
         self._router = Router(1)
         self._processor = PartitionProcessor(
             self._log.group(PARTITION),
@@ -111,7 +112,7 @@ class EngineNode:
             on_leader=self._router.changed,
         )
         self.processors[PARTITION] = self._processor
-        self._router.host(self._processor)
+        self._router.host(LocalLeader(self._processor, lambda: self._catalog))
         options = IngressOptions(request_seconds_max=math.inf)
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)
         self._servicer = GrpcIngress(self._ingress)

@@ -5,12 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import pytest
 
-from holdfast_cluster.admin.cluster.backup import BackupAdmin
-from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
+from holdfast_cluster.admin.cluster.membership import ClusterAdmin
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.node_methods import MethodTable
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.registry import SourceRegistry
+from holdfast_cluster.admin.waits.blockages import BlockageWatch
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.coordination.metadata import ClusterView
 from holdfast_cluster.core.metrics.attention import Attention
 from holdfast_cluster.core.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.core.routing.router import Router
@@ -169,8 +176,7 @@ class MemoryNode:
     cluster = "test"
     started_at_ms = NOW_MS
     log = None
-    metadata = None
-    reconciler = None
+    metadata = SimpleNamespace(view=ClusterView())
     others = None
 
     def __init__(self) -> None:
@@ -180,16 +186,42 @@ class MemoryNode:
         self.discovery = FakeDiscovery()
         self.invokers: dict[int, Invoker] = {}
         self.router = Router(PARTITIONS)
-        self.maintenance = ReplicaMaintenance(self)
-        self.backup_admin = BackupAdmin(self, None, 0)
+        self.methods = MethodTable()
+        self.deployments = SimpleNamespace(current=lambda: self.catalog, confirm=self._confirm_catalog)
         self.stalled: dict[int, StalledInvocations] = {}
         self.movers = {}
-        self.attempts = AttemptCounts()
-        self.admission = Admission(lambda partition, command: 0, AdmissionOptions())
-        self.attention = Attention(self)
+        self.blockages = BlockageWatch(self, Config().invoker.stuck_after_ms)
+        self.attention = Attention(
+            self.name,
+            addresses=None,
+            catalog=self.deployments.current,
+            processors=self.partitions,
+            stalled=self.stalled,
+            movers=self.movers,
+            admission=Admission(lambda partition, command: 0, AdmissionOptions()),
+            attempts=AttemptCounts(),
+            endpoints=None,
+            sources=tuple,
+            blockages=self.blockages.troubles,
+        )
         self._ids = 0
         self.deployment_admin = DeploymentAdmin(
             self, discover=self.discovery, clock_ms=lambda: self.now_ms, random_id=self._deployment_id
+        )
+
+    def servicer(self) -> AdminServicer:
+        self.methods = MethodTable()
+        return AdminServicer(
+            self,
+            Config(),
+            deployments=self.deployment_admin,
+            cluster=ClusterAdmin(self, current_steps={}, replace_after_ms=0),
+            kafka=KafkaAdmin(self.partitions, self.deployments.current),
+            sources=SourceRegistry(self.partitions, tuple),
+            attention=self.attention,
+            backup=None,
+            query=None,
+            deny=lambda denial: None,
         )
 
     @property
@@ -200,7 +232,7 @@ class MemoryNode:
     def may_have_namespaces(self) -> bool:
         return bool(self.catalog.namespace_names)
 
-    async def confirm_catalog(self) -> bool:
+    async def _confirm_catalog(self) -> bool:
         return True
 
     async def spread_catalog(self) -> None:

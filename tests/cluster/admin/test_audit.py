@@ -213,7 +213,7 @@ async def test_denials_are_recorded_at_a_bounded_rate_for_each_caller(tmp_path, 
         await live.request("GET", "/metrics", who="bob")
         await live.request("GET", "/services", who="bob", headers={"holdfast-namespace": "other"})
         await live.cli("state", "get", "signup", who="bob")
-        assert live.node.security.tokens.refused.total() == 25
+        assert live.node.base.security.tokens.refused.total() == 25
     async with live_node(tmp_path, has_app=False) as live:
         await live.poll("/audit?search=count=15", lambda page: page["records"])
         found = await records(live, "operation=AccessDenied")

@@ -73,7 +73,7 @@ async def test_tokens_limit_the_clients_and_changes_are_audited(live):
 
 async def test_only_a_request_that_is_safe_to_repeat_is_retried(live, monkeypatch):
     [waiting] = await live.delayed(1)
-    errors, execute = [], live.node.administration.execute
+    errors, execute = [], live.node.administration.servicer.execute
 
     async def failing(operation, request, caller):
         if errors:
@@ -91,5 +91,5 @@ async def test_only_a_request_that_is_safe_to_repeat_is_retried(live, monkeypatc
             errors.append(admin_error.NotUpgraded("node-2 runs an earlier release"))
             assert refusal(client.kill, waiting) == 501
 
-    monkeypatch.setattr(live.node.administration, "execute", failing)
+    monkeypatch.setattr(live.node.administration.servicer, "execute", failing)
     await asyncio.to_thread(manage)

@@ -12,8 +12,8 @@ import pytest
 
 from holdfast_cluster.admin import servicer
 from holdfast_cluster.admin.invocations import listing
-from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.admin.waits import inquiry
+from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Kill, StoredFrame
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 @asynccontextmanager
 async def served(node: MemoryNode) -> AsyncGenerator[AdminAsyncStub]:
     server = grpc.aio.server()
-    handlers = AdminServicer(node).grpc_handlers()
+    handlers = node.servicer().grpc_handlers()
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("holdfast.admin.v1.Admin", handlers)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -233,7 +233,7 @@ async def test_without_a_leader_explain_answers_locally_and_cancel_is_unavailabl
     node.router = Router(PARTITIONS, alone=False)
     for partition in node.partitions.values():
         partition.is_leading = False
-        node.router.host(cast("PartitionProcessor", partition))
+        node.router.host(LocalLeader(cast("PartitionProcessor", partition), node.deployments.current))
     waiting = encode_invocation_id(node.invoke(1))
     async with served(node) as admin:
         explanation = await admin.ExplainInvocation(admin_pb2.InvocationRequest(id=waiting))

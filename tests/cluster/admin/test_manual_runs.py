@@ -41,7 +41,7 @@ async def test_a_manual_run_exists_when_its_id_is_returned(tmp_path, monkeypatch
             monkeypatch.setattr(processor, "submit", slow_delivery)
         async with Endpoint([reports]).running("127.0.0.1:0") as port:
             await node.deployment_admin.register(f"127.0.0.1:{port}")
-            schedules = ScheduleAdmin(node.processors, len(node.processors), lambda: node.catalog)
+            schedules = ScheduleAdmin(node.processors, len(node.processors), lambda: node.core.catalog)
             for name in "abcdef":
                 schedule = ep.Schedule(name=name, service="reports", handler="daily", cron="0 0 29 2 *")
                 await schedules.put(pb.PutScheduleRequest(schedule=schedule))

@@ -166,7 +166,7 @@ async def use_everything(live, client, namespace):
         (AdminServicer.ReportSources, pb.ReportSourcesRequest(process="p", sources=[{"name": "outbox"}])),
         (AdminServicer.SyncKafkaBookmarks, pb.SyncKafkaBookmarksRequest(subscription="s")),
     ):
-        await live.node.administration.execute(operation, request, Caller(namespace=namespace))
+        await live.node.administration.servicer.execute(operation, request, Caller(namespace=namespace))
     await live.ok("POST", "/jobs", {"action": "kill", "filter": {"service": "none"}}, headers=headers)
     await until(lambda: all(schedule.next_ms for schedule in rows(live, t.SCHEDULES).values()))
     await until(lambda: all(job.state.has_ended for job in rows(live, t.JOBS).values()))
@@ -249,7 +249,7 @@ async def test_work_is_refused_during_a_deletion_and_other_namespaces_keep_their
         await live.ended(job)
         assert await inward.result() == 410
         assert live.statuses() == {"COMPLETED": 2, "SUSPENDED": 1}
-        assert not any(invoker.in_flight or invoker.queued for invoker in live.node.invokers.values())
+        assert not any(invoker.in_flight or invoker.queued for invoker in live.node.core.invokers.values())
 
 
 async def test_quotas_queue_and_then_refuse_one_namespace_until_they_are_lifted(tmp_path):

@@ -53,7 +53,7 @@ async def test_a_lagging_node_neither_shows_nor_changes_another_namespace(cluste
     async with Endpoint([shop]).running("127.0.0.1:0") as port:
         await staging("POST", "/deployments", {"uri": f"127.0.0.1:{port}"})
     sent = (await staging("POST", "/shop/buy/send?delay=1h", port=live.node.http.port))["invocationId"]
-    cache = live.node.deployments
+    cache = live.node.core.deployments
 
     def lagging():
         cache.catalog, cache.index = Catalog.of((), cache.catalog.defaults), -1

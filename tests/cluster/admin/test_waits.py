@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from holdfast_cluster.admin import node_methods
 from holdfast_cluster.admin.invocations.view import locked_since_ms
 from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
-from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.admin.waits import blockages, inquiry
 from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.metrics.problem_messages import describe_trouble
@@ -37,7 +37,7 @@ class Work:
 
     def __init__(self, node: MemoryNode) -> None:
         self.node = node
-        self.admin = AdminServicer(node)
+        self.admin = node.servicer()
         self._delivered: set[tuple[int, int, bytes]] = set()
 
     def deliver(self) -> None:
@@ -80,7 +80,7 @@ class Work:
 
     async def troubles(self, after_ms: int, caller: Caller = ANYONE) -> list[pb.Trouble]:
         self.node.now_ms += after_ms
-        await self.admin.blockages.check(self.node.now_ms)
+        await self.node.blockages.check(self.node.now_ms)
         return list((await self.admin.execute(self.admin.ListTroubles, pb.ListTroublesRequest(), caller)).troubles)
 
 
@@ -265,19 +265,19 @@ async def test_a_leader_that_is_outdated_or_lost(work: Work, monkeypatch: pytest
         work.finish(child)
     work.fail(remote, "secret")
     request = pb.InvocationRequest(id=name_of(remote)).SerializeToString()
-    as_before = await work.admin.administration(inquiry.EXPLAIN, request)
+    as_before = await work.admin.administration(inquiry.EXPLAIN.name, request)
     assert not pb.Explanation.FromString(as_before).invocations[0].causes[0].detail, "it would not be redacted"
 
     async def at_leader(router: Router, partition: int, method: str, body: bytes, **_: Any) -> bytes:
         if partition == work.node.of(parent).partition:
             return await work.admin.administration(method, body)
-        if method != inquiry.EXPLAIN:
+        if method != inquiry.EXPLAIN.name:
             raise refusal(partition)
         if body != request:
             raise NotFound("purged")
         return as_before
 
-    monkeypatch.setattr(inquiry, "at_leader", at_leader)
+    monkeypatch.setattr(node_methods, "at_leader", at_leader)
     work.node.router = Router(PARTITIONS, alone=False)
     work.node.of(parent).is_leading = False  # Without an invoker, a leader takes it for not started.
     explanation = await work.why(parent)

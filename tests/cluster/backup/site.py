@@ -14,7 +14,8 @@ from holdfast_cluster.cli.main import cli
 from holdfast_cluster.core.backup import archiver, node_backup, snapshot_sources
 from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_cluster.core.config.loading import load
-from holdfast_cluster.node.node import Node, clock_ms
+from holdfast_cluster.node.foundation import clock_ms
+from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.pause import paused_since_ms
@@ -78,7 +79,7 @@ async def write(node, name, content=b"x"):
 async def flush(node):
     """Wait for the backup, and return a time before any later write. The next flush or stop makes it restorable."""
     async with asyncio.timeout(60):
-        while not (await node.backup_admin.flush()).complete:
+        while not (await node.administration.servicer.backups.flush()).complete:
             pass
     time_ms = clock_ms()
     await until(lambda: clock_ms() > time_ms)

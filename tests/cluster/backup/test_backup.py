@@ -13,7 +13,7 @@ import pytest
 from holdfast_cluster.core.backup import archiver, snapshot_sources
 from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_cluster.core.backup.object_store import FolderStore, StoreUnavailable
-from holdfast_cluster.node.node import clock_ms
+from holdfast_cluster.node.foundation import clock_ms
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.types import WrongDirectory
 from holdfast_log.wal.identity import NodeIdentity
@@ -113,7 +113,7 @@ async def test_an_outage_stops_no_writes_and_beyond_the_backlog_leaves_a_gap_tha
         await write_during_outage("small", b"x")
         status = await site.run("backup", "status", "--address", f"127.0.0.1:{node.grpc.port}")
         assert (status.exit_code, "access denied" in status.output) == (1, True)
-        readings = {reading.metric.name: reading.value for reading in node.readings()}
+        readings = {reading.metric.name: reading.value for reading in node.status.readings()}
         assert readings["holdfast_backup_failing"] >= 1
         available.set()
         await flush(node)
@@ -127,7 +127,7 @@ async def test_an_outage_stops_no_writes_and_beyond_the_backlog_leaves_a_gap_tha
         available.set()
         await flush(node)
         assert node.backup.shared.gaps == 1
-        status = await node.backup_admin.status()
+        status = await node.administration.servicer.backups.status()
         assert status.oldest_snapshot_ms < in_gap < status.restorable_from_ms
     refused = await site.restore("--until", format_time(in_gap))
     assert "has a gap" in refused.output

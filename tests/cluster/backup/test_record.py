@@ -20,7 +20,8 @@ from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_cluster.core.backup.object_store import FolderStore
 from holdfast_cluster.core.backup.record import RECORDS_KEPT
 from holdfast_cluster.core.config.loading import load
-from holdfast_cluster.node.node import Node, clock_ms
+from holdfast_cluster.node.foundation import clock_ms
+from holdfast_cluster.node.node import Node
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.waiting import until
 
@@ -39,7 +40,7 @@ def address(node):
 
 
 def metric(node, name):
-    return next(reading.value for reading in node.readings() if reading.metric.name == f"holdfast_backup_{name}")
+    return next(reading.value for reading in node.status.readings() if reading.metric.name == f"holdfast_backup_{name}")
 
 
 def records(site):
@@ -100,7 +101,7 @@ async def test_the_status_does_not_pass_the_record_while_uploads_succeed(site, m
         stated_ms = node.backup.recorder.record.time_ms
         await write(node, "first")
         await until(lambda: node.backup.archivers[0].lag_ms == 0)
-        asked_ms, response = clock_ms(), await node.backup_admin.flush()
+        asked_ms, response = clock_ms(), await node.administration.servicer.backups.flush()
         assert (response.complete, response.status.restorable_until_ms) == (False, stated_ms)
         assert min(response.status.lag_ms, 1_000 * metric(node, "lag_seconds")) >= asked_ms - stated_ms
         shown = await site.run("backup", "status", *address(node))
@@ -115,13 +116,13 @@ async def test_the_status_leaves_out_the_times_of_the_record_whose_snapshots_hav
         await flush(node)
         await until(lambda: node.metadata.controller)  # The command exits with 1 until a node coordinates.
         assert (await site.run("cluster", "status", *address(node))).exit_code == 0
-        report = await node.backup_admin._status_here(None)
+        report = await node.administration.servicer.backups._status_here(None)
 
         async def status_if_oldest_snapshot_is_of(time_ms):
             report.groups[0].oldest_snapshot_ms = time_ms
             answer = AsyncMock(return_value=report)
-            monkeypatch.setattr(node.backup_admin, "_status_here", answer)
-            return await node.backup_admin.status()
+            monkeypatch.setattr(node.administration.servicer.backups, "_status_here", answer)
+            return await node.administration.servicer.backups.status()
 
         until_ms = report.restorable_until_ms = report.restorable_until_ms + 1_000
         assert not (await status_if_oldest_snapshot_is_of(until_ms + 1)).restorable_from_ms
@@ -189,7 +190,7 @@ async def test_an_object_that_the_store_damages_is_not_recorded(site, monkeypatc
     monkeypatch.setattr(FolderStore, "create", lambda s, key, data: create(s, key, data[:-1] if kind in key else data))
     async with site.node() as node:
         await until(lambda: "damaged" in node.backup.recorder.problem)
-        assert not (await node.backup_admin.status()).restorable_until_ms
+        assert not (await node.administration.servicer.backups.status()).restorable_until_ms
     assert not records(site)
 
 
@@ -216,9 +217,9 @@ async def test_every_node_reports_the_record_and_the_last_verification(site):
         started = clock_ms() / 1_000
         result = await site.run("backup", "verify", *address(nodes[1]))
         assert result.exit_code == 0, result.output
-        await nodes[0].backup_admin.status()
+        await nodes[0].administration.servicer.backups.status()
         await until(lambda: all(metric(node, "verified_timestamp_seconds") >= started - 1 for node in nodes))
-        assert (await nodes[1].backup_admin.status()).verified_ms
+        assert (await nodes[1].administration.servicer.backups.status()).verified_ms
 
 
 async def test_verify_fails_on_a_copy_of_the_archive_that_is_behind_the_cluster(site, monkeypatch):
@@ -272,4 +273,6 @@ async def test_a_node_without_a_url_fails_the_backup_on_the_others(site, without
         await until(lambda: f"node-{without + 1} has no backup.url" in nodes[1 - without].backup.recorder.problem)
         assert metric(nodes[1 - without], "failing")
         for node in nodes:
-            assert f"node-{without + 1} has no backup.url" in (await node.backup_admin.status()).problem
+            assert (
+                f"node-{without + 1} has no backup.url" in (await node.administration.servicer.backups.status()).problem
+            )

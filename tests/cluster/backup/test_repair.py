@@ -42,7 +42,7 @@ async def is_restorable(site, *arguments):
 
 
 async def offered_from(node):
-    return format_time((await node.backup_admin.status()).restorable_from_ms)
+    return format_time((await node.administration.servicer.backups.status()).restorable_from_ms)
 
 
 @pytest.mark.parametrize("group", ["partition-0", "log-0"])
@@ -71,7 +71,7 @@ async def test_damage_that_verify_finds_is_replaced_and_its_times_are_no_longer_
         times = await write_three_chunks(node)
         site.objects("log")[-2].write_bytes(b"damaged")
         assert (await site.run("backup", "verify", *address(node))).exit_code == 1
-        status = await node.backup_admin.status()
+        status = await node.administration.servicer.backups.status()
         assert status.problem or format_time(status.restorable_from_ms) > times[-1]
         await flush(node)
         assert (await is_restorable(site), await offered_from(node) > times[-1]) == (True, True)
@@ -88,9 +88,9 @@ async def test_a_damaged_chunk_of_a_public_log_fails_the_backup_until_it_is_dele
         damaged = site.objects("log", "log-0")[-2]
         damaged.write_bytes(b"damaged")
         assert (await site.run("backup", "verify", site.url)).exit_code == 1
-        response = await node.backup_admin.flush()
+        response = await node.administration.servicer.backups.flush()
         while not (response.complete or response.status.problem):  # The request ended before its round.
-            response = await node.backup_admin.flush()
+            response = await node.administration.servicer.backups.flush()
         assert (response.complete, damaged.name in response.status.problem) == (False, True)
         damaged.unlink()
         await flush(node)
@@ -118,7 +118,7 @@ async def test_a_damaged_newest_chunk_that_verify_finds_fails_the_backup_until_i
         damaged = site.objects("log", group)[-1]
         damaged.write_bytes(b"damaged")
         assert (await site.run("backup", "verify", *address(node))).exit_code == 1
-        assert damaged.name in (await node.backup_admin.status()).problem
+        assert damaged.name in (await node.administration.servicer.backups.status()).problem
         damaged.unlink()
         await flush(node)
         assert await is_restorable(site)

@@ -49,7 +49,7 @@ class Cluster:
                     if other in self.links:
                         self.links[other].connect(name, name)
             node = self.nodes[name] = Coordination(
-                Announce(name, Addresses(f"{name}:{port}")),
+                name,
                 self.founders if name in self.founders else (),
                 Found(time.time_ns() // 1_000_000, partitions=4, replication=3),
                 links=links,
@@ -57,7 +57,7 @@ class Cluster:
                 directory=str(self.directory / name),
                 clock_ms=lambda: time.time_ns() // 1_000_000,
             )
-            node.start()
+            node.start(Announce(name, Addresses(f"{name}:{port}")))
             links.start(name.encode())
 
     async def stop(self, *names: str) -> None:

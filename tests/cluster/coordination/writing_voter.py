@@ -58,7 +58,7 @@ async def main(directory: str, name: str, nodes: str) -> None:
         if other != name:
             links.connect(other, address)
     node = Coordination(
-        Announce(name, Addresses(addresses[name])),
+        name,
         list(addresses),
         Found(1, partitions=4, replication=3),
         links=links,
@@ -67,7 +67,7 @@ async def main(directory: str, name: str, nodes: str) -> None:
         clock_ms=lambda: time.time_ns() // 1_000_000,
     )
     node.subscribe(lambda: print_leadership(node))
-    node.start()
+    node.start(Announce(name, Addresses(addresses[name])))
     links.start(name.encode())
     stop, acknowledged = asyncio.Event(), list[str]()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
+from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.types import LogError, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -65,9 +66,9 @@ class FakePartition:
         self.refuses: LogError | None = None
         self.reads_refused = 0
 
-    def router(self) -> Router:
+    def router(self, catalog: Callable[[], Catalog]) -> Router:
         self._router = Router(1)
-        self._router.host(cast("PartitionProcessor", self))
+        self._router.host(LocalLeader(cast("PartitionProcessor", self), catalog))
         self._router.refresh()
         return self._router
 

@@ -46,7 +46,7 @@ class Node:
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(router, "LEADERLESS_SECONDS_MAX", 0.05)
     partition = FakePartition()
-    node = Ingress(partition.router(), lambda: CATALOG, lambda: 1_800_000_000_000)
+    node = Ingress(partition.router(lambda: CATALOG), lambda: CATALOG, lambda: 1_800_000_000_000)
     partition.several_nodes()
     server = HttpServer("test", IngressHttp(node), HttpLimits())
     await server.start("127.0.0.1", 0)

@@ -54,7 +54,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(ingress_module, "SWEEP_SECONDS", 0.02)
     partition = FakePartition()
     options = IngressOptions(request_seconds_max=30, stream_requests_max=4, body_bytes_max=1_000)
-    ingress = Ingress(partition.router(), lambda: CATALOG, lambda: NOW_MS, options)
+    ingress = Ingress(partition.router(lambda: CATALOG), lambda: CATALOG, lambda: NOW_MS, options)
     servicer = GrpcIngress(ingress)
     server = grpc.aio.server()
     add_IngressServicer_to_server(servicer, server)

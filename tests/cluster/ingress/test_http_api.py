@@ -56,7 +56,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(http_server, "SWEEP_SECONDS", 0.02)
     partition = FakePartition()
     options = IngressOptions(request_seconds_max=0.3, requests_outstanding_max=3)
-    ingress = Ingress(partition.router(), lambda: CATALOG, lambda: NOW_MS, options)
+    ingress = Ingress(partition.router(lambda: CATALOG), lambda: CATALOG, lambda: NOW_MS, options)
     limits = HttpLimits(body_bytes_max=1_000, half_closed_seconds_max=0.02)
     server = HttpServer("test", IngressHttp(ingress), limits)
     await server.start("127.0.0.1", 0)

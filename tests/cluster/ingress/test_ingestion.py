@@ -58,7 +58,7 @@ async def served(
     partition: Partition, catalog: Callable[[], Catalog] = lambda: CATALOG
 ) -> AsyncGenerator[tuple[Any, GrpcIngress]]:
     options = IngressOptions(stream_requests_max=WINDOW, body_bytes_max=1_000)
-    ingress = Ingress(partition.router(), catalog, lambda: 1_800_000_000_000, options)
+    ingress = Ingress(partition.router(catalog), catalog, lambda: 1_800_000_000_000, options)
     servicer, server = GrpcIngress(ingress), grpc.aio.server()
     add_IngressServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")

@@ -67,7 +67,7 @@ class Site:
 
     @property
     def refused(self) -> int:
-        readings = [each for node in self._nodes for each in node.readings()]
+        readings = [each for node in self._nodes for each in node.status.readings()]
         return sum(each.value for each in readings if each.metric is metrics.OVERLOAD_REFUSALS)
 
 
@@ -88,7 +88,7 @@ async def running(directory: Path, nodes: int = 1, backlog: int = BACKLOG, app: 
         site = Site(cluster)
         async with Endpoint(site.services).running("127.0.0.1:0") as port:
             await site.leader.deployment_admin.register(f"127.0.0.1:{port}")
-            await until(lambda: all("worker" in node.catalog.services for node in cluster))
+            await until(lambda: all("worker" in node.core.catalog.services for node in cluster))
             if app:
                 try:
                     yield site
@@ -122,7 +122,7 @@ async def test_a_full_backlog_refuses_new_work_of_that_service_before_the_log(tm
         assert (await site.send(5, "/worker/work/send?delay=1ms")).status == 202
         assert (await site.send(6, x_holdfast_priority="1")).status == 202
         relayed = asyncio.create_task(site.send(7, "/other/relay"))
-        await until(lambda: site.leader.invokers[0].queued == BACKLOG + 3)  # The three that were not refused.
+        await until(lambda: site.leader.core.invokers[0].queued == BACKLOG + 3)  # The three that were not refused.
         site.gate.set()
         assert (await relayed).json == 7
         await until(lambda: len(site.ran) >= 8)
@@ -135,7 +135,7 @@ async def test_the_status_names_a_node_that_is_too_busy_to_report_its_problems(t
         await asyncio.Event().wait()
 
     monkeypatch.setattr(AdminServicer, "_serve_troubles", never_respond)
-    monkeypatch.setattr("holdfast_cluster.admin.node_requests.ANSWER_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("holdfast_cluster.admin.node_core.ANSWER_SECONDS_MAX", 0.05)
     async with running(tmp_path, nodes=2) as site:
         busy, metadata = site.leader.name, site.node.metadata
         await until(lambda: busy in metadata.view.nodes and metadata.view.nodes[busy].alive)

@@ -68,7 +68,7 @@ async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_p
         async with Endpoint([queue]).running("127.0.0.1:0") as port:
             leader = next(node for node in cluster if node.router.local(0))
             await leader.deployment_admin.register(f"127.0.0.1:{port}")
-            await until(lambda: all("queue" in node.catalog.services for node in cluster))
+            await until(lambda: all("queue" in node.core.catalog.services for node in cluster))
             for number, kinds in enumerate([("call",), ("call", "key"), ("call",) * 5 + ("send", "large")] * 3):
                 async with connect(dice.choice(cluster).http.port) as one, connect(cluster[0].http.port) as two:
                     await asyncio.gather(pipelined(one, f"a{number}", kinds), pipelined(two, f"b{number}", kinds))

@@ -18,12 +18,12 @@ def test_nodes_are_added_up_and_old_slots_are_forgotten():
     for history in histories:
         history.count("shop", "buy", 20, False)
     histories[1].count("shop", "buy", 20, True)
-    step, points, handlers = merged(15, [each.encoded(15) for each in histories], now)
+    step, points, handlers = merged(15, [each.slots(15) for each in histories], now)
     assert (step, len(points)) == (15_000, SLOTS)
     assert [(point.completed, point.failed) for point in points[-2:]] == [(0, 0), (3, 1)]
     assert sum(point.completed for point in points) == 3
     assert list(handlers) == ["shop/buy"]
-    assert merged(60, [histories[0].encoded(60)], now)[2].keys() == {"shop/buy", "shop/old"}
+    assert merged(60, [histories[0].slots(60)], now)[2].keys() == {"shop/buy", "shop/old"}
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -33,7 +33,7 @@ def test_quantiles_are_off_by_a_tenth_at_most(seed):
     history = History()
     for each in took:
         history.count("s", "h", each, False)
-    found = merged(15, [history.encoded(15)], time.time())[2]["s/h"]
+    found = merged(15, [history.slots(15)], time.time())[2]["s/h"]
     assert found.p50 == pytest.approx(took[499], rel=0.12, abs=1)
     assert found.p99 == pytest.approx(took[989], rel=0.12, abs=1)
 
@@ -42,4 +42,4 @@ def test_handlers_beyond_the_limit_share_a_row():
     history = History()
     for number in range(2 * HANDLERS_MAX):
         history.count("s", f"h{number}", 1, False)
-    assert merged(15, [history.encoded(15)], time.time())[2]["other"].completed == HANDLERS_MAX
+    assert merged(15, [history.slots(15)], time.time())[2]["other"].completed == HANDLERS_MAX

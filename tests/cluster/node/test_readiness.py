@@ -27,7 +27,7 @@ from tests.waiting import until
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     settings = {"node.data_dir": str(tmp_path), "listen.port_base": 0, "node.partitions": 1, "log.segment_size": "1MiB"}
     node = await Node.start(load(None, {}, settings))
-    await until(lambda: not node.write_problems())
+    await until(lambda: not node.status.write_problems())
     yield node
     await node.stop()
 
@@ -46,11 +46,11 @@ async def test_a_full_disk_fails_readiness_until_there_is_space(node: Node, monk
     async with LogClient(f"127.0.0.1:{node.grpc.port}") as log:
         with monkeypatch.context() as full:
             full.setattr(Wal, "prepare", no_space)
-            while not node.write_problems():
+            while not node.status.write_problems():
                 await log.append(bytes(50_000))
             statuses, problems = await probes(node)
         assert (statuses, "full" in problems) == ([503, 200, 200], True)
-    await until(lambda: not node.write_problems())
+    await until(lambda: not node.status.write_problems())
     assert await probes(node) == ([200, 200, 200], "")
 
 
@@ -72,7 +72,7 @@ async def test_a_public_log_that_commits_nothing_fails_readiness(node: Node, mon
     async with LogClient(f"127.0.0.1:{node.grpc.port}") as log:
         appending = asyncio.ensure_future(log.append(b"waits"))
         try:
-            await until(node.write_problems)
+            await until(node.status.write_problems)
             statuses, problems = await probes(node)
         finally:
             disk_ready.set()

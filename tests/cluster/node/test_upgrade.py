@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
-from holdfast_cluster.node.node import Node
+from holdfast_cluster.node.format_upgrade import nodes_behind
 
 ROWS = {
     "node-1": NodeRow("node-1", Addresses("")),
@@ -25,7 +25,9 @@ ROWS = {
 )
 def test_a_node_counts_as_upgraded_only_after_it_has_reported_its_format(view, formats, behind):
     node = SimpleNamespace(
-        name="node-1", _fabric=object(), metadata=SimpleNamespace(view=view, expected=ClusterView(nodes=ROWS))
+        name="node-1",
+        router=SimpleNamespace(alone=False),
+        log=SimpleNamespace(format_of=lambda name: formats.get(name, 0)),
+        metadata=SimpleNamespace(view=view, expected=ClusterView(nodes=ROWS)),
     )
-    log = SimpleNamespace(format_of=lambda name: formats.get(name, 0))
-    assert Node._behind(node, log, 2) == behind
+    assert nodes_behind(node, 2) == behind

@@ -65,7 +65,7 @@ class PlacementWorld:
             on_ran=lambda: None,
         )
         reconciler = self.reconcilers[name] = Reconciler(
-            name, member.log, MemberHost(member), self.metadata, clock_ms=self.now_ms, options=OPTIONS
+            name, member.log, MemberHost(member), self.metadata, clock_ms=self.now_ms, current_steps={}, options=OPTIONS
         )
         process.run(reconciler.start)
 

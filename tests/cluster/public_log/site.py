@@ -46,8 +46,7 @@ async def serving(
     node = await LogNode.open(
         DIRECTORY, identity=IDENTITY, partitions=0, public_logs=LOGS, options=small_options(1 << 20), disk=disk
     )
-    logs = PublicLogs(options or PublicLogOptions(), disk)
-    logs.open(node, LOGS)
+    logs = PublicLogs(node, LOGS, options or PublicLogOptions(), disk=disk)
     addresses = {"node-2": "10.0.0.2:8081"}
     server = GrpcServer(log_service(LogServicer(logs, addresses.__getitem__)))
     await server.start("127.0.0.1", port)

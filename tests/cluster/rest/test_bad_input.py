@@ -102,7 +102,7 @@ async def known_names(live):
         "id": [created["/jobs"]["id"], created["/subscriptions"]["id"], *invocations[:1]],
         "service": ["signup"],
         "handler": ["run"],
-        "deployment": list(live.node.catalog.deployments),
+        "deployment": list(live.node.core.catalog.deployments),
         "partition": ["1"],
         "verb": ["pause", "resume", "restart-as-new"],
     }

@@ -51,21 +51,21 @@ async def test_responses_refusals_and_internal_errors_reach_the_caller(links: di
     asked = RecordingHandler()
     a, _ = NodeRequests(links["a"], RecordingHandler()), NodeRequests(links["b"], asked)
     assert links["a"].send("b", Channel.ADMINISTRATION, [b"\x92\x63\x01"]), "a message of a later release"
-    answers = await asyncio.gather(*(a.ask("b", 0, "Do", b"%d" % number) for number in range(3)))
+    answers = await asyncio.gather(*(a.ask("b", "Do", b"%d" % number) for number in range(3)))
     assert answers == [b"Do0", b"Do1", b"Do2"]
     with pytest.raises(AdminError, match="the disk is full") as full:
-        await a.ask("b", 0, "Full", b"")
+        await a.ask("b", "Full", b"")
     assert full.value.status is grpc.StatusCode.RESOURCE_EXHAUSTED
     with pytest.raises(AdminError, match="the node's log has the details"):
-        await a.ask("b", 0, "Broken", b"")
+        await a.ask("b", "Broken", b"")
 
 
 async def test_a_missing_or_disconnected_node_is_reported_immediately(links: dict[str, Links]) -> None:
     asked = RecordingHandler()
     a, _ = NodeRequests(links["a"], RecordingHandler()), NodeRequests(links["b"], asked)
     with pytest.raises(Unavailable, match="c can't be reached"):
-        await a.ask("c", 0, "Do", b"")
-    waiting = asyncio.create_task(a.ask("b", 0, "Slow", b""))
+        await a.ask("c", "Do", b"")
+    waiting = asyncio.create_task(a.ask("b", "Slow", b""))
     await until(lambda: asked.methods == ["Slow"])
     await links["b"].close()
     with pytest.raises(Unavailable, match=r"\bb\b.* may "):

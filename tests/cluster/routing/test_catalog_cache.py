@@ -6,6 +6,7 @@ import pytest
 
 from holdfast_cluster.core.routing.catalog_cache import UNCONFIRMED_POLLS_MAX, CatalogCache
 from holdfast_cluster.core.routing.messages import Deployed
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_partition_processor.catalog.catalog import Catalog
 
 
@@ -13,6 +14,7 @@ class Router:
     def __init__(self, has_replica: bool) -> None:
         self.has_replica, self.has_leader, self.asked = has_replica, False, []
         self.ask = self.asked.append
+        self.refreshed = Subscribers()
 
     def hosts(self, partition: int) -> bool:
         return self.has_replica
@@ -31,10 +33,10 @@ def starting(has_replica: bool) -> tuple[CatalogCache, Router, list[bool]]:
 async def test_even_a_replicas_catalog_needs_the_leaders_confirmation() -> None:
     cache, router, loaded = starting(has_replica=True)
     router.has_leader = True
-    cache.load()
+    router.refreshed.notify()
     assert not loaded
     router.asked.pop().answered(Deployed.of(7, None))
-    cache.load()
+    router.refreshed.notify()
     cache.when_loaded(lambda: loaded.append(True))
     assert (loaded, router.asked) == ([True, True], [])
 

@@ -20,8 +20,7 @@ from tests.waiting import SECONDS_MAX
 async def test_only_a_read_gives_up_early(monkeypatch, lost, start_seconds, waits_for_majority, waits):
     monkeypatch.setattr(routing, "LEADERLESS_SECONDS_MAX", 0)
     monkeypatch.setattr(routing, "START_SECONDS", start_seconds)
-    router = routing.Router(1, alone=False)
-    router.lost_majority = lambda partition: lost
+    router = routing.Router(1, alone=False, lost_majority=lambda partition: lost)
     seconds_max = 3 * routing.RETRY_INTERVAL_SECONDS if waits else SECONDS_MAX
     with pytest.raises(NoLeader) as raised:
         await at_leader(router, 0, "Method", b"", waits_for_majority=waits_for_majority, seconds_max=seconds_max)

@@ -10,9 +10,11 @@ import msgspec
 import pytest
 
 from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_methods import MethodTable
 from holdfast_cluster.core.routing import remote_node
 from holdfast_cluster.core.routing.admin_error import AdminError, NotFound, Unavailable
 from holdfast_cluster.core.routing.links import Links
+from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.messages import Answer, Asked, Message, Refused, Result, StartCall, encode
 from holdfast_cluster.core.routing.remote_node import RemoteNodes
 from holdfast_cluster.core.routing.request import Request
@@ -20,6 +22,7 @@ from holdfast_cluster.core.routing.router import Router
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.scheduler import LoopScheduler
 from holdfast_log.types import LogError, Overloaded
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Cancel, Command, HandlerType, Ingest, Invoke, Target
 from tests.cluster.ingress.fakes import FakePartition
@@ -54,13 +57,17 @@ class Nodes:
         self.partitions: dict[str, Partition] = {}
         self.routers: dict[str, Router] = {}
         self.links: dict[str, Links] = {}
+        self.administer = MethodTable().answer
         self._terms = 0
         for name in "abc":
             links = self.links[name] = Links(self.network.transport("c", name), name)
             router = self.routers[name] = Router(1, alone=False)
             partition = self.partitions[name] = Partition()
-            router.host(cast("PartitionProcessor", partition))
-            RemoteNodes(links, router, f"{name}:8081")
+            processor = cast("PartitionProcessor", partition)
+            router.host(
+                LocalLeader(processor, lambda: Catalog.of(()), administration=lambda *rpc: self.administer(*rpc))
+            )
+            RemoteNodes(links, router, lambda name=name: f"{name}:8081")
         for name, links in self.links.items():
             for other in "abc".replace(name, ""):
                 links.connect(other, other)
@@ -141,10 +148,10 @@ async def test_a_burst_of_presence_messages_is_handled_by_few_refreshes(nodes: N
     """A refresh visits all partitions and nodes, and a restart of many nodes causes many announcements."""
     await nodes.elect("b")
     refreshes: list[None] = []
-    nodes.routers["a"].on_refreshed = lambda: refreshes.append(None)
+    nodes.routers["a"].refreshed.subscribe(lambda: refreshes.append(None))
     for _ in range(10):
-        nodes.routers["b"].on_leading()
-        nodes.routers["c"].on_leading()
+        nodes.routers["b"].routes_changed.notify()
+        nodes.routers["c"].routes_changed.notify()
     await until(lambda: bool(refreshes))
     await asyncio.sleep(0.01)
     assert len(refreshes) <= 2
@@ -187,8 +194,7 @@ async def test_an_unrepeatable_operation_is_not_sent_to_the_next_leader(nodes: N
         await asyncio.sleep(60)
         return b""
 
-    for router in nodes.routers.values():
-        router.administration = administer
+    nodes.administer = administer
     await nodes.elect("b")
     asked = asyncio.create_task(at_leader(nodes.routers["a"], 0, "RestartInvocation", b"", repeatable=False))
     await until(lambda: bool(began))
@@ -203,8 +209,7 @@ async def test_an_internal_error_at_the_leader_reaches_the_operator(nodes: Nodes
     async def administer(method: str, request: bytes) -> bytes:
         raise ZeroDivisionError
 
-    for router in nodes.routers.values():
-        router.administration = administer
+    nodes.administer = administer
     await nodes.elect("b")
     with pytest.raises(AdminError, match="the node's log has the details"):
         await asyncio.wait_for(at_leader(nodes.routers["a"], 0, "ListServices", b""), 5)
@@ -216,8 +221,7 @@ async def test_an_admin_error_retains_its_class_across_nodes(nodes: Nodes) -> No
     async def administer(method: str, request: bytes) -> bytes:
         raise NotFound("there is none")
 
-    for router in nodes.routers.values():
-        router.administration = administer
+    nodes.administer = administer
     await nodes.elect("b")
     for asked in ("a", "b"):
         with pytest.raises(NotFound, match="there is none"):

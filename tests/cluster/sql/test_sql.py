@@ -16,6 +16,7 @@ import pytest
 from msgspec.msgpack import decode, encode
 from nanoarrow.ipc import InputStream
 
+from holdfast_cluster.admin.node_methods import MethodTable
 from holdfast_cluster.admin.sql.columns import QueryError
 from holdfast_cluster.admin.sql.dialect.translation import translate
 from holdfast_cluster.admin.sql.engine import FullSortRequired, run
@@ -370,7 +371,9 @@ def test_the_list_of_recent_invocations_does_not_change_results(known):
 
 async def test_listing_recent_invocations_does_not_wait_for_a_leader():
     """The scan that follows waits for the leader, so waiting here would double the delay."""
-    queries = Queries(SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}), None, None)
+    queries = Queries(
+        SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}, methods=MethodTable()), None, None
+    )
     with pytest.raises(Unavailable):
         await asyncio.wait_for(queries.newest(5), 1)
     queries.close()

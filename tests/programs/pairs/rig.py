@@ -32,6 +32,7 @@ from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_cluster.core.ingress.id_generator import IdGenerator
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.options import LogOptions
@@ -359,7 +360,7 @@ class _Node(EngineNode):
                 on_fatal=self._failed,
                 on_leader=self._router.changed,
             )
-            self._router.host(self.processors[partition])
+            self._router.host(LocalLeader(self.processors[partition], lambda: self._catalog))
         self._processor = self.processors[0]
         options = IngressOptions(request_seconds_max=math.inf)
         self._ingress = Ingress(self._router, lambda: self._catalog, clock_ms, options)

@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 from holdfast_cluster.admin.access.restrictions import RestrictedCall, confine_trouble, retain
 from holdfast_cluster.admin.deployments.registry import unknown_deployment
 from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import Forbidden, InvalidRequest, NotUpgraded
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.release import NAMESPACES_FORMAT, UpgradeIncomplete
@@ -24,7 +24,7 @@ CHECK_NAMESPACES = NodeMethod("CheckNamespaces", NOTHING, NOTHING)
 """The method with which a node asks the leader of partition 0 whether all nodes know namespaces."""
 
 
-async def check_upgraded(node: AdminNode) -> None:
+async def check_upgraded(node: NodeCore) -> None:
     """Raise NotUpgraded while an earlier release might run a namespace's request as one of the default namespace."""
     if node.router.alone or node.catalog.namespace_names:
         return
@@ -34,7 +34,7 @@ async def check_upgraded(node: AdminNode) -> None:
         raise NotUpgraded(error.message) from None
 
 
-async def serve_check(node: AdminNode, _: None) -> None:
+async def serve_check(node: NodeCore, _: None) -> None:
     """Handle CHECK_NAMESPACES."""
     if behind := node.processors[CATALOG_PARTITION].behind(NAMESPACES_FORMAT):
         raise NotUpgraded(str(UpgradeIncomplete(behind)))

@@ -12,7 +12,7 @@ import logging
 from pathlib import Path
 
 from holdfast_cluster.admin.access.signing_key import FETCH_SECONDS_MAX, SigningKey
-from holdfast_cluster.admin.node_methods import NodeMethod, as_json
+from holdfast_cluster.admin.node_methods import MethodTable, NodeMethod, as_json
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.private_files import read_saved, save
@@ -28,7 +28,9 @@ INTERVAL_SECONDS = 2.0
 
 
 class SessionSharing:
-    def __init__(self, sessions: Sessions, router: Router, signing_key: SigningKey, data_dir: Path) -> None:
+    def __init__(
+        self, sessions: Sessions, router: Router, signing_key: SigningKey, data_dir: Path, methods: MethodTable
+    ) -> None:
         self._sessions = sessions
         self._router = router
         self._signing_key = signing_key
@@ -36,6 +38,7 @@ class SessionSharing:
         self._saved = SharedState()
         self._saving = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
+        methods.serve(SHARE_SESSIONS, self.serve)
 
     async def open(self) -> None:
         self._saved = await read_saved(self._path, SharedState) or SharedState()

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Mapping
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.admin.node_methods import BYTES, NOTHING, NodeMethod
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, MethodTable, NodeMethod
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -26,11 +26,12 @@ FETCH_SECONDS_MAX = 5.0
 
 
 class SigningKey:
-    def __init__(self, router: Router, processors: Mapping[int, PartitionProcessor]) -> None:
+    def __init__(self, router: Router, processors: Mapping[int, PartitionProcessor], methods: MethodTable) -> None:
         self._router = router
         self._processors = processors
         self._key: bytes | None = None
         self._creating = asyncio.Lock()
+        methods.serve(SIGNING_KEY, self.serve)
 
     async def get(self) -> bytes:
         """Return the key. It never changes, so a node fetches it only once. Raises AdminError."""

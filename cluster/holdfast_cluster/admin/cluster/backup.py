@@ -8,16 +8,16 @@ import time
 from hashlib import sha256
 
 from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import (
     BYTES,
     NOTHING,
     TEXT,
-    Handlers,
     NodeMethod,
     as_msgpack,
     as_protobuf,
 )
-from holdfast_cluster.admin.node_requests import AdminNode, NodeRequests, ask_other_nodes
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.backup.node_backup import ANSWER_SECONDS_MAX, NodeBackup
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.backup.recorder import NO_LEADER, Answer, Inquiry, Mark, misconfiguration
@@ -47,7 +47,7 @@ async def ask_archive_name(router: Router) -> str:
         raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
 
 
-async def ask_other_backups(node: AdminNode, inquiry: Inquiry) -> list[Answer]:
+async def ask_other_backups(node: NodeCore, inquiry: Inquiry) -> list[Answer]:
     """Return the answers of the other nodes to this node's recorder."""
     responses = await ask_other_nodes(node, BACKUP_INQUIRY, inquiry)
     answers = [each for each in responses.values() if each is not None]
@@ -83,24 +83,19 @@ async def _ask_earlier_release(others: NodeRequests | None, name: str) -> list[A
 
 
 class BackupAdmin:
-    """Serves the admin operations on the continuous backup, by combining the reports of all partitions' leaders.
-
-    ``between_nodes`` has the handlers of the internal methods that nodes call on each other for that.
-    """
+    """Serves the admin operations on the continuous backup, by combining the reports of all partitions' leaders."""
 
     def __init__(
         self,
-        node: AdminNode,
+        node: NodeCore,
         backup: NodeBackup | None,
         public_logs: int,
     ) -> None:
         """``backup`` is None if this node has no ``backup.url``."""
-        self.between_nodes: Handlers = {
-            **ARCHIVE_NAME.served_by(self._archive_name),
-            **BACKUP_OF_NODE.served_by(self._status_here),
-            **FLUSH_BACKUP_OF_NODE.served_by(self._flush_here),
-            **BACKUP_INQUIRY.served_by(self._answer_inquiry),
-        }
+        node.methods.serve(ARCHIVE_NAME, self._archive_name)
+        node.methods.serve(BACKUP_OF_NODE, self._status_here)
+        node.methods.serve(FLUSH_BACKUP_OF_NODE, self._flush_here)
+        node.methods.serve(BACKUP_INQUIRY, self._answer_inquiry)
         self._node = node
         self._backup = backup
         self._groups = [*range(node.router.partitions), *map(public_log_group, range(public_logs))]

@@ -7,14 +7,14 @@ import time
 from typing import NamedTuple
 
 from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
-from holdfast_cluster.admin.node_methods import BYTES, NodeMethod, as_json
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
-from holdfast_cluster.core.metrics.history import RINGS, Point, merged
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
+from holdfast_cluster.admin.node_methods import NodeMethod, as_json, as_msgpack
+from holdfast_cluster.core.metrics.history import RINGS, Point, Slots, merged
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_proto.namespaces import local_name
 
-HISTORY_OF_NODE = NodeMethod("HistoryOfNode", as_json(int), BYTES)
+HISTORY_OF_NODE = NodeMethod("HistoryOfNode", as_json(int), as_msgpack(Slots))
 
 
 class ClusterHistory(NamedTuple):
@@ -27,7 +27,7 @@ class ClusterHistory(NamedTuple):
     """The nodes that have started within the period, with that time."""
 
 
-async def cluster_history(node: AdminNode, minutes: int, caller: Caller) -> ClusterHistory:
+async def cluster_history(node: NodeCore, minutes: int, caller: Caller) -> ClusterHistory:
     """Raises InvalidRequest."""
     if minutes not in RINGS:
         raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
@@ -35,13 +35,13 @@ async def cluster_history(node: AdminNode, minutes: int, caller: Caller) -> Clus
         ask_other_nodes(node, HISTORY_OF_NODE, minutes),
         ask_other_nodes(node, STATUS_OF_NODE, None),
     )
-    encoded, started_ms = [node.history.encoded(minutes)], {node.name: node.started_at_ms}
+    counted, started_ms = [node.history.slots(minutes)], {node.name: node.started_at_ms}
     for name, ring in rings.items():
         if ring is not None and (status := statuses.get(name)) is not None:
-            encoded.append(ring)
+            counted.append(ring)
             started_ms[name] = status.started_at_ms
-    step_ms, points, handlers = merged(minutes, encoded, time.time(), caller.covers)
-    first_ms, rows = points[0].at, () if node.metadata is None else node.metadata.view.nodes.values()
+    step_ms, points, handlers = merged(minutes, counted, time.time(), caller.covers)
+    first_ms, rows = points[0].at, node.metadata.view.nodes.values()
     expected = {row.name for row in rows if row.alive or row.since_ms > first_ms}
     return ClusterHistory(
         step_ms=step_ms,

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
-from holdfast_cluster.admin.leader_requests import UNKNOWN_METHOD
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_methods import MethodTable, NodeMethod, RequestT, as_protobuf
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.routing.admin_error import (
     AdminError,
     InvalidRequest,
@@ -25,6 +25,7 @@ from holdfast_cluster.core.routing.admin_error import (
     ResourceExhausted,
     Unavailable,
 )
+from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -39,16 +40,37 @@ VERIFY_ATTEMPTS_MAX = 8
 """How often a verification is tried, because a busy replica may already be past the chosen entry."""
 RATE_SECONDS = 0.1
 """The interval over which the growth of the log is measured."""
+LEAD_INTERVALS = 3
+"""How many such intervals the hashed entry lies ahead, so that the request reaches each replica before the entry."""
 
 ReplicaResult = TypeVar("ReplicaResult", pb.ReplicaSnapshot, pb.ReplicaTrim, pb.ReplicaDigest)
-MaintenanceRequest = pb.SnapshotPartitionRequest | pb.TrimPartitionRequest | pb.VerifyPartitionRequest
+
+# These share their names with the rpcs, which go to the partition's leader instead of a specific node.
+SNAPSHOT_REPLICA = NodeMethod(
+    "SnapshotPartition", as_protobuf(pb.SnapshotPartitionRequest), as_protobuf(pb.ReplicaSnapshot)
+)
+TRIM_REPLICA = NodeMethod("TrimPartition", as_protobuf(pb.TrimPartitionRequest), as_protobuf(pb.ReplicaTrim))
+HASH_REPLICA = NodeMethod("VerifyPartition", as_protobuf(pb.VerifyPartitionRequest), as_protobuf(pb.ReplicaDigest))
 
 
 class ReplicaMaintenance:
     """Runs a maintenance request on a partition's leader for all its replicas, and serves the part of the local one."""
 
-    def __init__(self, node: AdminNode) -> None:
-        self._node = node
+    def __init__(
+        self,
+        name: str,
+        log: LogNode,
+        processors: Mapping[int, PartitionProcessor],
+        others: NodeRequests | None,
+        methods: MethodTable,
+    ) -> None:
+        self._name = name
+        self._log = log
+        self._processors = processors
+        self._others = others
+        methods.serve(SNAPSHOT_REPLICA, lambda request: self._snapshot_local(request.partition))
+        methods.serve(TRIM_REPLICA, lambda request: self._trim_local(request.partition, request.up_to_index))
+        methods.serve(HASH_REPLICA, lambda request: self._digest_local(request.partition, request.index))
 
     # ------------------------------------------------------------ on the leader, for all replicas
 
@@ -56,10 +78,10 @@ class ReplicaMaintenance:
         """Make the selected replicas write their tables to disk."""
 
         async def on_replica(name: str) -> pb.ReplicaSnapshot:
-            if name == self._node.name:
+            if name == self._name:
                 return await self._snapshot_local(request.partition)
             forwarded = pb.SnapshotPartitionRequest(partition=request.partition, node=name)
-            return pb.ReplicaSnapshot.FromString(await self._ask(name, "SnapshotPartition", forwarded))
+            return await self._ask(name, SNAPSHOT_REPLICA, forwarded)
 
         names = self._selected_replicas(request)
         replicas = [_result_or_failure(name, on_replica(name), pb.ReplicaSnapshot) for name in names]
@@ -71,11 +93,11 @@ class ReplicaMaintenance:
         up_to = min(match, request.up_to_index) if request.HasField("up_to_index") else match
 
         async def on_replica(name: str) -> pb.ReplicaTrim:
-            if name == self._node.name:
+            if name == self._name:
                 trimmed = await self._trim_local(request.partition, up_to)
             else:
                 forwarded = pb.TrimPartitionRequest(partition=request.partition, node=name, up_to_index=up_to)
-                trimmed = pb.ReplicaTrim.FromString(await self._ask(name, "TrimPartition", forwarded))
+                trimmed = await self._ask(name, TRIM_REPLICA, forwarded)
             trimmed.held_back_by = explain_retained_entries(trimmed, up_to, slowest if up_to == match else "")
             return trimmed
 
@@ -109,16 +131,15 @@ class ReplicaMaintenance:
         replica = self._replica(partition)
         before = replica.last_index
         await asyncio.sleep(RATE_SECONDS)
-        return replica.last_index + 3 * (replica.last_index - before)
+        return replica.last_index + LEAD_INTERVALS * (replica.last_index - before)
 
     async def _digest_of(self, name: str, partition: int, index: int) -> pb.ReplicaDigest:
-        if name == self._node.name:
+        if name == self._name:
             return await self._digest_local(partition, index)
-        assert self._node.log is not None, "it leads the partition"
-        if self._node.log.format_of(name) != FORMAT_VERSION and name in self._node.log.peers():
+        if self._log.format_of(name) != FORMAT_VERSION and name in self._log.peers():
             return pb.ReplicaDigest(node=name, failure="it runs another release, which hashes rows differently")
         forwarded = pb.VerifyPartitionRequest(partition=partition, index=index)
-        return pb.ReplicaDigest.FromString(await self._ask(name, "VerifyPartition", forwarded))
+        return await self._ask(name, HASH_REPLICA, forwarded)
 
     def _selected_replicas(self, request: pb.SnapshotPartitionRequest | pb.TrimPartitionRequest) -> list[str]:
         members = sorted(self._replica(request.partition).members.members)
@@ -141,25 +162,11 @@ class ReplicaMaintenance:
         match, name = min((member.match, name) for name, member in progress.items() if member.alive)
         return name, match
 
-    async def _ask(self, name: str, method: str, request: MaintenanceRequest) -> bytes:
-        assert self._node.others is not None, "another node hosts the partition"
-        return await self._node.others.ask(name, request.partition, method, request.SerializeToString())
+    async def _ask(self, name: str, method: NodeMethod[RequestT, ReplicaResult], request: RequestT) -> ReplicaResult:
+        assert self._others is not None, "another node hosts the partition"
+        return await self._others.call(name, method, request)
 
     # ------------------------------------------------------------ on each replica
-
-    async def serve_local(self, method: str, request: bytes) -> bytes:
-        """Run the leader's request on this node's replica. Raises AdminError."""
-        if method == "SnapshotPartition":
-            return (
-                await self._snapshot_local(pb.SnapshotPartitionRequest.FromString(request).partition)
-            ).SerializeToString()
-        if method == "TrimPartition":
-            trim = pb.TrimPartitionRequest.FromString(request)
-            return (await self._trim_local(trim.partition, trim.up_to_index)).SerializeToString()
-        if method == "VerifyPartition":
-            verify = pb.VerifyPartitionRequest.FromString(request)
-            return (await self._digest_local(verify.partition, verify.index)).SerializeToString()
-        raise InvalidRequest(f"{UNKNOWN_METHOD} {method[:80]!r}")
 
     async def _snapshot_local(self, partition: int) -> pb.ReplicaSnapshot:
         processor = self._processor(partition)
@@ -169,7 +176,7 @@ class ReplicaMaintenance:
             raise ResourceExhausted(str(error)) from error
         except (StoreError, LogError) as error:
             raise Unavailable(str(error)) from error
-        return pb.ReplicaSnapshot(node=self._node.name, index=index, size_bytes=processor.file_bytes)
+        return pb.ReplicaSnapshot(node=self._name, index=index, size_bytes=processor.file_bytes)
 
     async def _digest_local(self, partition: int, index: int) -> pb.ReplicaDigest:
         """Hash the tables as of an entry. The digest is empty if the tables are already past that entry."""
@@ -178,8 +185,8 @@ class ReplicaMaintenance:
         except (StoreError, LogError) as error:
             raise Unavailable(str(error)) from error
         if found is None:
-            return pb.ReplicaDigest(node=self._node.name)
-        return pb.ReplicaDigest(node=self._node.name, index=found.index, rows=found.rows, digest=found.digest)
+            return pb.ReplicaDigest(node=self._name)
+        return pb.ReplicaDigest(node=self._name, index=found.index, rows=found.rows, digest=found.digest)
 
     async def _trim_local(self, partition: int, up_to_index: int) -> pb.ReplicaTrim:
         snapshot_index, replica = self._processor(partition).durable_index, self._replica(partition)
@@ -191,7 +198,7 @@ class ReplicaMaintenance:
                 raise Unavailable("the write-ahead log is not accepting writes; the trim takes effect when it does")
             await asyncio.sleep(0.01)
         return pb.ReplicaTrim(
-            node=self._node.name,
+            node=self._name,
             from_index=from_index,
             first_index=replica.first_index,
             freed_bytes=freed_bytes,
@@ -200,14 +207,13 @@ class ReplicaMaintenance:
         )
 
     def _processor(self, partition: int) -> PartitionProcessor:
-        processor = self._node.processors.get(partition)
+        processor = self._processors.get(partition)
         if processor is None:
-            raise Unavailable(f"{self._node.name} does not host partition {partition} at present")
+            raise Unavailable(f"{self._name} does not host partition {partition} at present")
         return processor
 
     def _replica(self, partition: int) -> Replica:
-        assert self._node.log is not None, "a node without a log has no processors"
-        return self._node.log.group(partition)
+        return self._log.group(partition)
 
 
 async def _result_or_failure(

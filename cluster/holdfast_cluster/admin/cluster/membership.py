@@ -9,12 +9,12 @@ import asyncio
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from holdfast_cluster.admin.cluster.findings import findings
 from holdfast_cluster.admin.leader_requests import at_leader
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.core.config.rules import NODE_NAME
 from holdfast_cluster.core.coordination.metadata import (
     REPLICATION_MAX,
@@ -27,7 +27,7 @@ from holdfast_cluster.core.coordination.metadata import (
     NotCoordinated,
     StaleView,
 )
-from holdfast_cluster.core.metrics.attention import Key, trouble_key
+from holdfast_cluster.core.metrics.attention import Attention, Key, trouble_key
 from holdfast_cluster.core.routing.admin_error import (
     AdminError,
     InvalidRequest,
@@ -63,8 +63,11 @@ _FROM_STATES = {number: state for state, number in _STATES.items()}
 class ClusterAdmin:
     """Implements the admin operations on nodes, the replication factor and placement."""
 
-    def __init__(self, node: AdminNode) -> None:
+    def __init__(self, node: NodeCore, *, current_steps: Mapping[int, str], replace_after_ms: int) -> None:
+        """``current_steps`` and ``replace_after_ms`` are those of the `Reconciler`."""
         self._node = node
+        self._current_steps = current_steps
+        self._replace_after_ms = replace_after_ms
 
     # ------------------------------------------------------------ status
 
@@ -73,8 +76,6 @@ class ClusterAdmin:
         try:
             metadata = await self._metadata()
         except Unavailable:
-            if self._node.metadata is None:
-                raise
             metadata = self._node.metadata
         view = metadata.view if metadata.view.founded else metadata.expected
         partitions = await asyncio.gather(
@@ -90,33 +91,23 @@ class ClusterAdmin:
             partitions=partitions,
         )
         # Without a majority, nobody can record that nodes are silent, or since when.
-        lost = {name for each in partitions if not each.leader for name in self.lost_majority(each.partition)}
+        lost = {
+            name for each in partitions if not each.leader for name in self._node.router.lost_majority(each.partition)
+        }
         for node in status.nodes:
             if node.alive and node.name in lost:
                 node.alive, node.since_ms = False, 0
-        reconciler = self._node.reconciler
-        replace_after_ms = reconciler.options.replace_after_ms if reconciler is not None else 0
         seen_by = {row.name: row.seen_by for row in view.nodes.values() if row.seen_by}
         status.findings.extend(
             findings(
                 status,
                 now_ms=wall_clock_ms(),
-                replace_after_ms=replace_after_ms,
+                replace_after_ms=self._replace_after_ms,
                 seen_by=seen_by,
                 joining=metadata.joining,
             )
         )
         return status
-
-    def lost_majority(self, partition: int) -> list[str]:
-        """Return the partition's voters that are not connected to this node, if the others are no majority."""
-        node = self._node
-        if node.metadata is None:
-            return []
-        view = node.metadata.view
-        voters = view.placements[partition].voters if partition in view.placements else view.voters
-        lost = sorted(name for name in voters if name != node.name and name not in node.router.peers)
-        return lost if 2 * len(lost) >= len(voters) else []
 
     async def problems(self) -> list[pb.Finding]:
         """Return the warnings and errors about nodes and partitions, the worst first.
@@ -149,14 +140,12 @@ class ClusterAdmin:
     def partition(self, request: pb.PartitionRequest) -> pb.Partition:
         """Report on a partition that this node leads."""
         number = self.check_partition(request.partition)
-        assert self._node.log is not None, "a leader has a log"
         replica = self._node.log.group(number)
         try:
             progress = replica.member_progress()
         except NotLeader as error:
             raise NotPartitionLeader(error) from error
         voters = replica.members.voters.incoming
-        reconciler = self._node.reconciler
         return pb.Partition(
             partition=number,
             leader=self._node.name,
@@ -173,7 +162,7 @@ class ClusterAdmin:
             ],
             last_index=replica.last_index,
             running_invocations=count_running(self._node.processors[number], self._node.invokers.get(number)),
-            going_on=reconciler.current_steps.get(number, "") if reconciler is not None else "",
+            going_on=self._current_steps.get(number, ""),
         )
 
     # ------------------------------------------------------------ changes
@@ -271,11 +260,11 @@ class ClusterAdmin:
     async def _metadata(self) -> Metadata:
         """Return the cluster's metadata, waiting briefly: a node that has just started is ready before it has any."""
         deadline = time.monotonic() + ANSWER_SECONDS_MAX
-        while (metadata := self._node.metadata) is None or not metadata.view.founded:
+        while not self._node.metadata.view.founded:
             if time.monotonic() > deadline:
                 raise Unavailable("this node does not know its cluster yet: most of the founding nodes must be up")
             await asyncio.sleep(0.05)
-        return metadata
+        return self._node.metadata
 
     def check_partition(self, number: int) -> int:
         """Return ``number`` if there is such a partition. Raises InvalidRequest."""
@@ -337,11 +326,11 @@ TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", NOTHING, as_protobuf(pb.ListTrou
 """The internal method that returns the problems that one node observes."""
 
 
-async def cluster_troubles(node: AdminNode) -> pb.ListTroublesResponse:
+async def cluster_troubles(node: NodeCore, attention: Attention) -> pb.ListTroublesResponse:
     """Collect the problems of all nodes, and merge duplicates."""
     responses = await ask_other_nodes(node, TROUBLES_OF_NODE, None)
     reports = [
-        local_troubles(node),
+        local_troubles(attention),
         *(each for each in responses.values() if each is not None),
     ]
     return pb.ListTroublesResponse(
@@ -350,8 +339,8 @@ async def cluster_troubles(node: AdminNode) -> pb.ListTroublesResponse:
     )
 
 
-def local_troubles(node: AdminNode) -> pb.ListTroublesResponse:
-    return pb.ListTroublesResponse(troubles=node.attention.troubles())
+def local_troubles(attention: Attention) -> pb.ListTroublesResponse:
+    return pb.ListTroublesResponse(troubles=attention.troubles())
 
 
 def merged(troubles: Iterable[pb.Trouble]) -> list[pb.Trouble]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from holdfast_cluster.admin.cluster.membership import count_running
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_log.types import server_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_proto import admin_pb2 as pb
@@ -14,7 +14,7 @@ STATUS_OF_NODE = NodeMethod("StatusOfNode", NOTHING, as_protobuf(pb.StatusRespon
 """The internal method that returns `local_status`."""
 
 
-def local_status(node: AdminNode) -> pb.StatusResponse:
+def local_status(node: NodeCore) -> pb.StatusResponse:
     return pb.StatusResponse(
         version=VERSION,
         node=node.name,
@@ -24,7 +24,7 @@ def local_status(node: AdminNode) -> pb.StatusResponse:
     )
 
 
-async def add_other_processes(status: pb.StatusResponse, node: AdminNode) -> None:
+async def add_other_processes(status: pb.StatusResponse, node: NodeCore) -> None:
     """Extend a process's status to its server, because a client can't choose which process it reaches."""
     status.node = server_of(node.name)
     responses = await ask_other_nodes(node, STATUS_OF_NODE, None, server=status.node)
@@ -33,7 +33,7 @@ async def add_other_processes(status: pb.StatusResponse, node: AdminNode) -> Non
     status.partitions.sort(key=lambda each: each.partition)
 
 
-def _partition_status(node: AdminNode, number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
+def _partition_status(node: NodeCore, number: int, processor: PartitionProcessor) -> pb.PartitionStatus:
     return pb.PartitionStatus(
         partition=number,
         leader=processor.is_leading,

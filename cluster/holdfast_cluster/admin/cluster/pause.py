@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 
 from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader, Refused, Unavailable
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model.action import Outcome
@@ -23,7 +23,7 @@ LEADER_SECONDS_MAX = 12.0
 """Longest wait for a partition. It is below the CLI's timeout, so that the operator learns which one failed."""
 
 
-async def set_cluster_paused(node: AdminNode, *, paused: bool) -> pb.ClusterPauseResponse:
+async def set_cluster_paused(node: NodeCore, *, paused: bool) -> pb.ClusterPauseResponse:
     """Pause or resume every partition. Raises Unavailable or Refused, which name the partitions that were left out."""
     response = pb.ClusterPauseResponse()
     errors: dict[int, AdminError] = {}
@@ -53,7 +53,7 @@ async def set_cluster_paused(node: AdminNode, *, paused: bool) -> pb.ClusterPaus
 
 
 async def set_partition_paused(
-    node: AdminNode, request: pb.PartitionRequest, *, paused: bool
+    node: NodeCore, request: pb.PartitionRequest, *, paused: bool
 ) -> pb.ClusterPauseResponse:
     """Pause or resume a partition that this node leads. Raises AdminError."""
     partition = request.partition

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Protocol
 
-from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_partition_processor.invoker.attempt import WAITING
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.workers import version_at
@@ -19,23 +16,12 @@ NO_PROCESS = "no process of its app is connected"
 NOT_REACHED = "its app can't be reached, or declines requests"
 
 
-class QueueingNode(Protocol):
-    @property
-    def catalog(self) -> Catalog: ...
-    @property
-    def invokers(self) -> Mapping[int, Invoker]: ...
-    @property
-    def sessions(self) -> EndpointSessions: ...
-    @property
-    def stalled(self) -> Mapping[int, StalledInvocations]: ...
-
-
 def version_of(deployment: Deployment) -> str:
     """Return the name by which operators know a deployment: its workers' version, or else its address."""
     return version_at(deployment.address) or deployment.address
 
 
-def local_queues(node: QueueingNode) -> list[pb.Queue]:
+def local_queues(node: NodeCore) -> list[pb.Queue]:
     parts = [*_without_process(node), *_awaiting_process(node)]
     for invoker in node.invokers.values():
         for lane in invoker.queue_readings():
@@ -49,7 +35,7 @@ def local_queues(node: QueueingNode) -> list[pb.Queue]:
     return merged_queues(parts)
 
 
-def _without_process(node: QueueingNode) -> Iterator[pb.Queue]:
+def _without_process(node: NodeCore) -> Iterator[pb.Queue]:
     """Yield the invocations that back off while their service's latest deployment has no process.
 
     The invoker does not hold them, but an autoscaler must see them to start the first worker."""
@@ -75,7 +61,7 @@ def _without_process(node: QueueingNode) -> Iterator[pb.Queue]:
                 )
 
 
-def _awaiting_process(node: QueueingNode) -> Iterator[pb.Queue]:
+def _awaiting_process(node: NodeCore) -> Iterator[pb.Queue]:
     """Yield the attempts that wait for a first process before they fail; `_without_process` has their retries."""
     for invoker in node.invokers.values():
         for attempt in invoker.awaiting_stream():

@@ -26,8 +26,8 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.invocations.listing import count_pinned
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_json
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, NotUpgraded, Refused, Unavailable
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, RegisteredService, Settings
@@ -107,7 +107,7 @@ class DeploymentAdmin:
 
     def __init__(
         self,
-        host: AdminNode,
+        host: NodeCore,
         *,
         discover: Discover = discover,
         http: HttpEndpoints | None = None,
@@ -528,7 +528,7 @@ COUNT_INVOCATIONS = NodeMethod("CountInvocations", as_json(tuple[int, list[str]]
 """The internal method that counts one partition's unfinished invocations by deployment."""
 
 
-async def _count_local(node: AdminNode, partitions: Collection[int], deployments: Sequence[str]) -> list[int]:
+async def _count_local(node: NodeCore, partitions: Collection[int], deployments: Sequence[str]) -> list[int]:
     """Count the unfinished invocations of each deployment in the given partitions."""
     leading = [invoker for number, invoker in node.invokers.items() if number in partitions]
     started = [set[bytes]().union(*(invoker.invocations_at(each) for invoker in leading)) for each in deployments]
@@ -556,7 +556,7 @@ async def count_everywhere(router: Router, deployments: Sequence[str]) -> list[i
     return [sum(by_partition) for by_partition in zip(*counts, strict=True)]
 
 
-async def answer_count(node: AdminNode, request: tuple[int, list[str]]) -> list[int]:
+async def answer_count(node: NodeCore, request: tuple[int, list[str]]) -> list[int]:
     """Serve the request that `count_everywhere` sends to a partition's leader."""
     partition, deployments = request
     return await _count_local(node, [partition], deployments)

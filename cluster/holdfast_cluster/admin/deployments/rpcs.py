@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.access import namespace_rules, restrictions
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
     deployment_message,
@@ -16,11 +17,11 @@ from holdfast_cluster.admin.deployments.workers import (
     list_workers,
     local_workers,
 )
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.operations import (
     catalog_partition,
     operation,
 )
-from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
@@ -39,11 +40,12 @@ READ, OPERATE = Permission.READ, Permission.OPERATE
 
 
 class DeploymentRpcs:
-    _node: ServedNode
+    _node: NodeCore
+    _deployments: DeploymentAdmin
 
     @operation(OPERATE, namespace_rule=namespace_rules.register_deployment, leader_of=catalog_partition)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
-        registration = await self._node.deployment_admin.register(
+        registration = await self._deployments.register(
             request.address.strip(),
             force=request.force,
             breaking=request.breaking,
@@ -56,7 +58,7 @@ class DeploymentRpcs:
 
     @operation(OPERATE, namespace_rule=namespace_rules.move_deployment, leader_of=catalog_partition)
     async def MoveDeployment(self, request: pb.MoveDeploymentRequest) -> pb.RegisterDeploymentResponse:
-        admin = self._node.deployment_admin
+        admin = self._deployments
         registration = await admin.move(
             request.id,
             request.address.strip(),
@@ -81,7 +83,7 @@ class DeploymentRpcs:
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
         response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
         if request.count_invocations:
-            counts = await self._node.deployment_admin.count(oldest_first)
+            counts = await self._deployments.count(oldest_first)
             for item, pinned in zip(response.deployments, counts, strict=True):
                 item.pinned_invocations = pinned
                 item.drained = not pinned and not any(
@@ -92,13 +94,13 @@ class DeploymentRpcs:
 
     @operation(READ, restriction=restrictions.get_deployment, leader_of=catalog_partition)
     async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
-        found = deployment_message(self._node.catalog, self._node.deployment_admin.deployment(request.id))
+        found = deployment_message(self._node.catalog, self._deployments.deployment(request.id))
         await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
         return found
 
     @operation(OPERATE, restriction=restrictions.remove_deployment, leader_of=catalog_partition)
     async def RemoveDeployment(self, request: pb.RemoveDeploymentRequest) -> pb.RemoveDeploymentResponse:
-        await self._node.deployment_admin.remove(request.id, force=request.force)
+        await self._deployments.remove(request.id, force=request.force)
         return pb.RemoveDeploymentResponse()
 
     @operation(READ, restriction=restrictions.list_workers, rest="GET /workers")
@@ -115,7 +117,7 @@ class DeploymentRpcs:
     async def RollBackWorkers(self, request: pb.RollBackWorkersRequest) -> pb.RollBackWorkersResponse:
         """Send all new invocations to a version of workers."""
         version = request.version.strip()
-        planned = await self._node.deployment_admin.roll_back(version, dry_run=request.dry_run)
+        planned = await self._deployments.roll_back(version, dry_run=request.dry_run)
         if planned is None:
             return pb.RollBackWorkersResponse(changed=True, notes=["it becomes the latest when its next worker starts"])
         response = pb.RollBackWorkersResponse(
@@ -132,7 +134,7 @@ class DeploymentRpcs:
         """Set a version's share of new invocations, in percent. 100 promotes it."""
         if not request.HasField("share") or request.share > FULL_SHARE:
             raise InvalidRequest(f"share must be a percentage from 0 to {FULL_SHARE}")
-        admin = self._node.deployment_admin
+        admin = self._deployments
         planned = await admin.ramp(request.version.strip(), request.share, dry_run=request.dry_run)
         shown = deployment_message(self._node.catalog, planned.deployment)
         response = pb.RampWorkersResponse(deployment=shown, notes=planned.notes)

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_json
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.core.config.config import WorkersConfig
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -34,7 +34,7 @@ COUNTS_PER_PERIOD = 2
 class VersionKeeper:
     def __init__(
         self,
-        node: AdminNode,
+        node: NodeCore,
         deployments: DeploymentAdmin,
         config: WorkersConfig,
         clock_ms: Callable[[], int],
@@ -45,6 +45,7 @@ class VersionKeeper:
         self._count_seconds = config.remove_after_ms / 1000 / COUNTS_PER_PERIOD
         self._presence = Presence(grace_ms=config.grace_ms, remove_after_ms=config.remove_after_ms)
         self._tasks: list[asyncio.Task[NoReturn]] = []
+        node.methods.serve(SERVED_VERSIONS, self.serve)
 
     def start(self) -> None:
         duties = (self._follow_workers, POLL_SECONDS), (self._remove_unused, self._count_seconds)

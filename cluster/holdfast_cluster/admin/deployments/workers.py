@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from holdfast_cluster.admin.deployments.queues import local_queues, merged_queues
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.view import deployment_message
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode, ask_other_nodes
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced
@@ -29,7 +29,7 @@ COUNT_SECONDS_MAX = 3.0
 SDK_CHARACTERS_MAX = 200
 
 
-def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
+def local_workers(node: NodeCore) -> pb.ListWorkersResponse:
     """Return this node's workers and queues. Of each version, only the name and the workers are set."""
     response = pb.ListWorkersResponse(queues=local_queues(node))
     for pool in node.sessions.worker_pools.values():
@@ -51,7 +51,7 @@ def local_workers(node: AdminNode) -> pb.ListWorkersResponse:
     return response
 
 
-async def list_workers(node: AdminNode) -> pb.ListWorkersResponse:
+async def list_workers(node: NodeCore) -> pb.ListWorkersResponse:
     """Return all registered versions, oldest first, each with its connected workers, and the queues."""
     answers = await ask_other_nodes(node, WORKERS_OF_NODE, None)
     reports = [answer for answer in answers.values() if answer is not None]
@@ -105,7 +105,7 @@ def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
 
 
 async def with_workerless_invocations(
-    node: AdminNode, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
+    node: NodeCore, deployments: DeploymentAdmin, troubles: Iterable[pb.Trouble]
 ) -> list[pb.Trouble]:
     """Return ``troubles``, completed with all unfinished invocations of the versions that have no worker.
 

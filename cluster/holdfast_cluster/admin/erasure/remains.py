@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.backup.archive import Archive, GroupArchive, open_store
+from holdfast_log.node.log_node import LogNode
+from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.tables.store import LmdbStore
 
 Marks = tuple[int, ...]
@@ -30,18 +32,19 @@ SCRUB_NODE = NodeMethod("ScrubNode", as_msgpack(Marks), as_msgpack(list[str]))
 class NodeScrubber:
     """Replaces this node's files. It stores nothing, so after a restart it replaces them again."""
 
-    def __init__(self, node: AdminNode, directory: Path) -> None:
-        self._node = node
+    def __init__(self, log: LogNode, processors: Mapping[int, PartitionProcessor], directory: Path) -> None:
+        self._log = log
+        self._processors = processors
         self._directory = directory
         self._retired_for: tuple[Marks, list[int]] | None = None  # With the groups that were hosted at that time.
 
     async def serve(self, marks: Marks) -> list[str]:
         """Handle SCRUB_NODE: start what is due, and describe what is left."""
-        others = await asyncio.to_thread(self._other_copies, set(map(str, self._node.processors)))
+        others = await asyncio.to_thread(self._other_copies, set(map(str, self._processors)))
         return [*filter(None, (self._advance_tables(marks), self._advance_log(marks))), *others]
 
     def _advance_tables(self, marks: Marks) -> str:
-        for partition, processor in sorted(self._node.processors.items()):  # One at a time, to save disk space.
+        for partition, processor in sorted(self._processors.items()):  # One at a time, to save disk space.
             store = processor.storage
             assert isinstance(store, LmdbStore), "only simulations have other stores"
             if not store.scrub(marks[partition]):
@@ -50,8 +53,7 @@ class NodeScrubber:
         return ""
 
     def _advance_log(self, marks: Marks) -> str:
-        log = self._node.log
-        assert log is not None, "a node opens its log before it serves requests"
+        log = self._log
         for partition in log.hosted:
             if partition < len(marks) and log.group(partition).first_index <= marks[partition]:
                 self._retired_for = None

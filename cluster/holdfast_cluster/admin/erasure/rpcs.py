@@ -11,7 +11,7 @@ from holdfast_cluster.admin.access.restrictions import in_implementation
 from holdfast_cluster.admin.audit import key_sha256
 from holdfast_cluster.admin.erasure.deletion import delete, find_extent
 from holdfast_cluster.admin.erasure.tracker import Erasure, ErasureTracker
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.operations import operation
 from holdfast_cluster.admin.state import check_keyed
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
@@ -23,7 +23,7 @@ PLACES_MAX = 100
 
 
 class ErasureRpcs:
-    _node: AdminNode
+    _node: NodeCore
     erasures: ErasureTracker
 
     @operation(Permission.ADMINISTER, namespace_rule=in_implementation, rest="POST /erasures")

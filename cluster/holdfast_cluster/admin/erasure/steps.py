@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import msgspec
 
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
-from holdfast_cluster.admin.served_node import ServedNode
+from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.routing.admin_error import Refused, Unavailable
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -98,10 +100,15 @@ async def run_step(router: Router, partition: int, step: Step) -> Result:
     return await ERASURE_STEP.at_leader(router, partition, (partition, step))
 
 
-async def serve_step(node: ServedNode, request: tuple[int, Step]) -> Result:
+async def serve_step(
+    processors: Mapping[int, PartitionProcessor],
+    maintenance: ReplicaMaintenance,
+    backup: NodeBackup | None,
+    request: tuple[int, Step],
+) -> Result:
     """Handle ERASURE_STEP. Raises AdminError."""
     partition, step = request
-    processor, result = node.processors[partition], Result()
+    processor, result = processors[partition], Result()
     if outdated := processor.behind(ERASURE_FORMAT):
         raise Refused(str(UpgradeIncomplete(outdated)))
     match step:
@@ -119,9 +126,9 @@ async def serve_step(node: ServedNode, request: tuple[int, Step]) -> Result:
             await _await_outbox(processor)
             result.index = int((await submit_command(processor, MarkErasure)).detail)
         case Trim():
-            await _await_upload(node, partition, step.index)
-            await node.maintenance.snapshot(pb.SnapshotPartitionRequest(partition=partition))
-            await node.maintenance.trim(pb.TrimPartitionRequest(partition=partition, up_to_index=step.index))
+            await _await_upload(backup, partition, step.index)
+            await maintenance.snapshot(pb.SnapshotPartitionRequest(partition=partition))
+            await maintenance.trim(pb.TrimPartitionRequest(partition=partition, up_to_index=step.index))
     return result
 
 
@@ -177,11 +184,11 @@ async def _await_outbox(processor: PartitionProcessor) -> None:
             await asyncio.sleep(0.02)
 
 
-async def _await_upload(node: ServedNode, partition: int, index: int) -> None:
+async def _await_upload(backup: NodeBackup | None, partition: int, index: int) -> None:
     """Wait until the backup has an entry: it would get a gap if followers trimmed it first. Raises Unavailable."""
-    if node.backup is None:
+    if backup is None:
         return None
-    if (archiver := node.backup.archivers.get(partition)) is not None:
+    if (archiver := backup.archivers.get(partition)) is not None:
         with suppress(TimeoutError):
             return await asyncio.wait_for(archiver.upload_up_to(index), WAIT_SECONDS_MAX)
     raise Unavailable(f"partition {partition} keeps its log until the backup has it; see `holdfast backup status`")

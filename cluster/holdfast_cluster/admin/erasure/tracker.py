@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.audit import AuditLog
+from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.erasure.remains import (
     SCRUB_NODE,
@@ -30,16 +31,15 @@ from holdfast_cluster.admin.erasure.remains import (
     other_archives,
 )
 from holdfast_cluster.admin.erasure.steps import ERASURE_STEP, Mark, Trim, run_step, serve_step
+from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import (
     NOTHING,
     TEXT,
-    Handlers,
     NodeMethod,
     as_msgpack,
     as_protobuf,
 )
-from holdfast_cluster.admin.node_requests import ask_other_nodes
-from holdfast_cluster.admin.served_node import ServedNode
+from holdfast_cluster.core.backup.node_backup import NodeBackup
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.routing.admin_error import AdminError, ResourceExhausted
@@ -80,11 +80,19 @@ READ_ERASURES = NodeMethod("ReadErasures", TEXT, as_protobuf(pb.ListErasuresResp
 
 
 class ErasureTracker:
-    def __init__(self, node: ServedNode, config: Config, audit: AuditLog) -> None:
+    def __init__(
+        self,
+        node: NodeCore,
+        config: Config,
+        audit: AuditLog,
+        maintenance: ReplicaMaintenance,
+        backup: NodeBackup | None,
+    ) -> None:
+        self._backup = backup
         self._node = node
         self._backup_config = config.backup
         self._audit = audit
-        self._scrubber = NodeScrubber(node, Path(config.node.data_dir))
+        self._scrubber = NodeScrubber(node.log, node.processors, Path(config.node.data_dir))
         self._batch: list[Erasure] = []  # Those being scrubbed. Later ones wait, or they would restart the work.
         self._waits_on_nodes: list[str] = []
         self._waits_in_backup: list[str] = []
@@ -92,12 +100,10 @@ class ErasureTracker:
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
-        self.internal_methods: Handlers = {
-            **ADD_ERASURE.served_by(self._serve_add),
-            **READ_ERASURES.served_by(self._serve_read),
-            **ERASURE_STEP.served_by(partial(serve_step, node)),
-            **SCRUB_NODE.served_by(self._scrubber.serve),
-        }
+        node.methods.serve(ADD_ERASURE, self._serve_add)
+        node.methods.serve(READ_ERASURES, self._serve_read)
+        node.methods.serve(ERASURE_STEP, partial(serve_step, node.processors, maintenance, backup))
+        node.methods.serve(SCRUB_NODE, self._scrubber.serve)
 
     # ------------------------------------------------------------ on any node; these raise AdminError
 
@@ -224,7 +230,7 @@ class ErasureTracker:
         self._batch = [each for each in due if each in earlier] or due
         if not self._batch:
             return []
-        if not node.router.alone and (node.metadata is None or not node.metadata.view.founded):
+        if not node.router.alone and not node.metadata.view.founded:
             return ["the members of the cluster are not known yet"]
         marks = tuple(map(max, zip(*(each.deleted for each in self._batch), strict=True)))
         for partition, index in enumerate(marks):
@@ -245,7 +251,7 @@ class ErasureTracker:
 
     async def _check_backup(self) -> list[str]:
         """End the erasures of which the backup has no copy, and return what the others wait for."""
-        backup, config, due = self._node.backup, self._backup_config, self._in_phase(pb.Erasure.IN_BACKUP)
+        backup, config, due = self._backup, self._backup_config, self._in_phase(pb.Erasure.IN_BACKUP)
         if not due:
             return []
         seconds = min(BACKUP_POLL_SECONDS, config.retention_ms / 1_000)

@@ -31,8 +31,8 @@ from holdfast_cluster.admin.jobs.messages import (
     request_of,
     result_of,
 )
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.ingress.id_generator import IdGenerator
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_cluster.core.security.caller import Caller
@@ -133,7 +133,7 @@ JOB_STEP = NodeMethod("JobStep", as_msgpack(tuple[int, Step]), as_msgpack(StepRe
 class JobParts:
     """Sends steps to the leaders of partitions, and carries out those for the partitions that this node leads."""
 
-    def __init__(self, node: AdminNode, new_id: IdGenerator) -> None:
+    def __init__(self, node: NodeCore, new_id: IdGenerator) -> None:
         self._node = node
         self._new_id = new_id
 

@@ -31,8 +31,8 @@ from holdfast_cluster.admin.jobs.parts import JobParts, ReadClock, ReadItems
 from holdfast_cluster.admin.jobs.store import JobStore, unknown_job
 from holdfast_cluster.admin.jobs.supervisor import JobSupervisor
 from holdfast_cluster.admin.leader_requests import EarlierRelease, at_leader
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.operations import catalog_partition, operation
 from holdfast_cluster.core.routing.admin_error import (
     AdminError,
@@ -111,14 +111,14 @@ CHANGE_JOB = NodeMethod(
 
 class JobRpcs:
     def __init__(
-        self, node: AdminNode, parts: JobParts, run_query: RunQuery, clock_ms: Callable[[], int], retention_ms: int
+        self, node: NodeCore, parts: JobParts, run_query: RunQuery, clock_ms: Callable[[], int], retention_ms: int
     ) -> None:
         self._job_node = node
         self._job_parts = parts
         self._job_query = run_query
         self._job_clock_ms = clock_ms
-        self._job_store = JobStore(node, on_created=lambda: self.jobs.wake())
-        self.jobs: JobSupervisor = JobSupervisor(node, self._job_store, parts, retention_ms)
+        self._job_store = JobStore(node.processors, node.deployments.current)
+        self.jobs = JobSupervisor(node, self._job_store, parts, retention_ms)
 
     @operation(Permission.READ, restriction=_own_selection, rest="POST /jobs/preview")
     async def PreviewJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.JobPreview:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_commands
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import (
     NotFound,
     NotPartitionLeader,
@@ -17,7 +16,9 @@ from holdfast_cluster.core.routing.admin_error import (
     ResourceExhausted,
     Unavailable,
 )
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import NotLeader
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.namespaces.deletion import being_deleted
@@ -34,14 +35,15 @@ NAMESPACE_ACTIVE_MAX = 128
 class JobStore:
     """All methods raise AdminError, and NotPartitionLeader unless this node leads partition 0."""
 
-    def __init__(self, node: AdminNode, on_created: Callable[[], None]) -> None:
-        self._node = node
-        self._on_created = on_created
+    def __init__(self, processors: Mapping[int, PartitionProcessor], catalog: Callable[[], Catalog]) -> None:
+        self._processors = processors
+        self._catalog = catalog
+        self.created: Subscribers[[]] = Subscribers()
         self._lock = asyncio.Lock()
 
     @property
     def processor(self) -> PartitionProcessor:
-        processor = self._node.processors.get(CATALOG_PARTITION)
+        processor = self._processors.get(CATALOG_PARTITION)
         if processor is None or not processor.is_leading:
             raise NotPartitionLeader(NotLeader(CATALOG_PARTITION, None))
         return processor
@@ -79,14 +81,14 @@ class JobStore:
             if not job.deleted_namespace:
                 self._check_slots(job, by_administrator)
             # The callback also comes if the wait is cut short, for example because the client has disconnected.
-            await self._put(job, ids, self._on_created)
+            await self._put(job, ids, self.created.notify)
             return job
 
     def _check_slots(self, job: Job, by_administrator: bool) -> None:
         """Raise ResourceExhausted if there is no room for a job. The jobs of others never hold up an administrator."""
         others = [each for each in self.active() if each.namespace == job.namespace and not each.deleted_namespace]
         limits = [("this token", sum(each.creator == job.creator for each in others), ACTIVE_MAX)]
-        quota = self._node.catalog.namespace(job.namespace).quotas.jobs
+        quota = self._catalog().namespace(job.namespace).quotas.jobs
         if not by_administrator:
             limits.append(("this namespace", len(others), quota or NAMESPACE_ACTIVE_MAX))
         if job.services is not None:

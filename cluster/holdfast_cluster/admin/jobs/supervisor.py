@@ -12,7 +12,7 @@ from holdfast_cluster.admin.jobs.parts import JobParts, Submit
 from holdfast_cluster.admin.jobs.runner import RETRY_SECONDS, JobRunner
 from holdfast_cluster.admin.jobs.store import JobStore
 from holdfast_cluster.admin.namespaces.deletion import NamespaceDeletion
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.job import DeleteJob, Job
@@ -26,7 +26,7 @@ CHECK_SECONDS_MAX = 60.0
 
 
 class JobSupervisor:
-    def __init__(self, node: AdminNode, store: JobStore, parts: JobParts, retention_ms: int) -> None:
+    def __init__(self, node: NodeCore, store: JobStore, parts: JobParts, retention_ms: int) -> None:
         self._node = node
         self._store = store
         self._parts = parts
@@ -36,9 +36,10 @@ class JobSupervisor:
         """The task that runs or deletes each job."""
         self._timer: asyncio.Handle | None = None
         self._closed = False
+        store.created.subscribe(self.wake)
 
     def wake(self) -> None:
-        """Look at the jobs soon. Call this when a job was created, and when the leadership may have changed."""
+        """Look at the jobs soon. Call this when the leadership may have changed."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if self._closed else asyncio.get_running_loop().call_soon(self._check)

@@ -28,7 +28,7 @@ from holdfast_cluster.admin.namespaces.steps import (
     Submit,
     Sweep,
 )
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.job import Job, JobProgress, JobState
@@ -45,7 +45,7 @@ POLL_SECONDS = 0.05
 
 class NamespaceDeletion:
     def __init__(
-        self, job: Job, node: AdminNode, store: JobStore, pace: Pace, delete_job: Callable[[Job], Awaitable[None]]
+        self, job: Job, node: NodeCore, store: JobStore, pace: Pace, delete_job: Callable[[Job], Awaitable[None]]
     ) -> None:
         self._job = job
         self._namespace = job.deleted_namespace

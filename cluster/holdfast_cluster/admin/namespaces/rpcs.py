@@ -20,7 +20,7 @@ from holdfast_cluster.admin.namespaces.steps import (
     NamespaceSteps,
     ReadUsage,
 )
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.operations import Audit, catalog_partition, operation
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, Unavailable
 from holdfast_cluster.core.security.caller import Caller
@@ -66,7 +66,7 @@ async def _only_names(call: RestrictedCall, request: pb.ListNamespacesRequest) -
 
 
 class NamespaceRpcs(JobRpcs):
-    _node: AdminNode
+    _node: NodeCore
 
     @operation(
         Permission.READ,

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.jobs.parts import STEP_SECONDS_MAX
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.namespaces import contents
@@ -78,7 +78,7 @@ NAMESPACE_STEP = NodeMethod("NamespaceStep", as_msgpack(tuple[int, Step]), as_ms
 class NamespaceSteps:
     """Sends steps to the leaders of partitions, and carries out those for the partitions that this node leads."""
 
-    def __init__(self, node: AdminNode) -> None:
+    def __init__(self, node: NodeCore) -> None:
         self._node = node
 
     async def step(self, partition: int, step: Step, seconds_max: float = STEP_SECONDS_MAX) -> StepResult:

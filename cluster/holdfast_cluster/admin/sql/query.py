@@ -28,8 +28,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from holdfast_cluster.admin import sole_namespace
-from holdfast_cluster.admin.node_methods import Handlers, NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
+from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.sql.callers import Fetch, with_callers
 from holdfast_cluster.admin.sql.columns import (
     COLUMNS,
@@ -122,7 +122,7 @@ class Queries:
 
     def __init__(
         self,
-        node: AdminNode,
+        node: NodeCore,
         cluster: Callable[[], Awaitable[pb.ClusterStatus]],
         workers: Callable[[], Awaitable[pb.ListWorkersResponse]],
         protocol_max: int = PROTOCOL_VERSION_MAX,
@@ -135,6 +135,10 @@ class Queries:
         self._peer_threads = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="rows")
         """Threads for other nodes' requests. With one shared pool, two nodes could deadlock."""
         self._running = 0
+        node.methods.serve(NEWEST_INVOCATIONS, self.serve_newest)
+        # Pages are large, so their handlers encode them in the thread that reads them.
+        node.methods.serve_encoded(READ_ROWS, self.serve_rows)
+        node.methods.serve_encoded(OLDER_INVOCATIONS, self.serve_older)
 
     async def run(
         self, statement: str, encode: Callable[[Answer], T], caller: Caller, *, seconds_max: float = SECONDS_MAX
@@ -173,12 +177,6 @@ class Queries:
             return pb.QueryResponse(columns=columns, rows=as_lists(answer.result), missing=missing)
 
         return await self.run(request.statement, encoded, caller)
-
-    @property
-    def internal_methods(self) -> Handlers:
-        # Pages are large, so their handlers encode them in the thread that reads them.
-        pages: Handlers = {READ_ROWS.name: self.serve_rows, OLDER_INVOCATIONS.name: self.serve_older}
-        return pages | NEWEST_INVOCATIONS.served_by(self.serve_newest)
 
     async def serve_rows(self, request: bytes) -> bytes:
         """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""

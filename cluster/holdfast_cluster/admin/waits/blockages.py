@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeVar
 
-from holdfast_cluster.admin.node_requests import AdminNode
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.waits.causes import REMARKS
 from holdfast_cluster.admin.waits.graph import HeldLimit, WaitGraph, is_full, read_limits, reference_to
 from holdfast_cluster.admin.waits.inquiry import inquiry_at
@@ -58,7 +58,7 @@ class _Standstill(NamedTuple):
 class BlockageWatch:
     """Checks in a background task. `troubles` returns the result of the latest check."""
 
-    def __init__(self, node: AdminNode, stuck_after_ms: int) -> None:
+    def __init__(self, node: NodeCore, stuck_after_ms: int) -> None:
         self._node = node
         self._stuck_after_ms = stuck_after_ms
         self._check_ms = min(CHECK_MS, stuck_after_ms)

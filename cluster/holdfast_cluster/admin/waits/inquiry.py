@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol, TypeVar, get_type_hints
+from typing import Any, Protocol, TypeVar, get_type_hints
 
-import msgspec
-
-from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader, at_leader
-from holdfast_cluster.admin.node_methods import BYTES, NodeMethod, as_msgpack
-from holdfast_cluster.admin.node_requests import AdminNode, check_started
+from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
+from holdfast_cluster.admin.node_core import NodeCore, check_started
+from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_msgpack, as_protobuf
 from holdfast_cluster.admin.waits.questions import AnyQuestion, CausesOf, Replicas
 from holdfast_cluster.core.routing.admin_error import NotFound, Unavailable
 from holdfast_cluster.core.routing.router import Router
@@ -22,8 +20,8 @@ from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_i
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-EXPLAIN = "ExplainInvocation"
-"""The rpc that earlier releases forward to an invocation's leader."""
+EXPLAIN = NodeMethod("ExplainInvocation", as_protobuf(pb.InvocationRequest), as_protobuf(pb.Explanation))
+"""The rpc that the previous release forwards to an invocation's leader."""
 ELECTION_SECONDS_MAX = 5.0
 """How long a request waits for a leader, before a local replica answers with what it has."""
 SECONDS_MAX = 15.0
@@ -34,11 +32,11 @@ class Question(Protocol[T_co]):
     async def answer(self, replicas: Replicas, partition: int) -> T_co: ...
 
 
-def _replicas_of(node: AdminNode) -> Replicas:
+def _replicas_of(node: NodeCore) -> Replicas:
     return Replicas(node.processors, node.invokers, node.movers, node.router.partitions)
 
 
-def inquiry_at(node: AdminNode) -> Inquiry:
+def inquiry_at(node: NodeCore) -> Inquiry:
     """Raises Unavailable."""
     if not node.router.alone:
         return Inquiry(_replicas_of(node), node.router)
@@ -46,13 +44,19 @@ def inquiry_at(node: AdminNode) -> Inquiry:
     return Inquiry(_replicas_of(node))
 
 
-async def serve_question(node: AdminNode, request: tuple[int, AnyQuestion]) -> bytes:
+async def serve_question(node: NodeCore, request: tuple[int, AnyQuestion]) -> object:
     partition, question = request
-    return msgspec.msgpack.encode(await question.answer(_replicas_of(node), partition))
+    return await question.answer(_replicas_of(node), partition)
 
 
-ASK_ABOUT_WAITS = NodeMethod("AskAboutWaits", as_msgpack(tuple[int, AnyQuestion]), BYTES)
-"""The internal method that carries a question. The type of the encoded response depends on the question."""
+ASK_ABOUT_WAITS = NodeMethod("AskAboutWaits", as_msgpack(tuple[int, AnyQuestion]), as_msgpack(object))
+"""Carries a question to a partition's leader. `_method_for` narrows its response to the type of that question's answer.
+"""
+
+
+def _method_for(question: Question[T]) -> NodeMethod[tuple[int, Question[T]], T]:
+    request: Encoding[Any] = ASK_ABOUT_WAITS.request
+    return NodeMethod(ASK_ABOUT_WAITS.name, request, as_msgpack(get_type_hints(question.answer)["return"]))
 
 
 class Inquiry:
@@ -75,15 +79,12 @@ class Inquiry:
         if router is None:
             return await question.answer(self._replicas, partition)
         seconds = max(0, (SECONDS_MAX if router.is_led(partition) else ELECTION_SECONDS_MAX) - elapsed)
-        request = msgspec.msgpack.encode((partition, question))
         try:
-            response = await at_leader(router, partition, ASK_ABOUT_WAITS.name, request, seconds_max=seconds)
+            return await _method_for(question).at_leader(router, partition, (partition, question), seconds_max=seconds)
         except NoLeader:
             if not router.hosts(partition):
                 raise
             return await question.answer(self._replicas, partition)
-        answer: T = msgspec.msgpack.decode(response, type=get_type_hints(question.answer)["return"])
-        return answer
 
     async def causes_of(self, partition: int, ids: list[bytes]) -> list[bytes | None]:
         """Ask `CausesOf`. A leader of an earlier release explains one invocation, and its causes have only text."""
@@ -91,12 +92,12 @@ class Inquiry:
             return await self.ask(partition, CausesOf(ids))
         except EarlierRelease:
             assert self._router is not None
-        request = pb.InvocationRequest(id=encode_invocation_id(ids[0])).SerializeToString()
+        request = pb.InvocationRequest(id=encode_invocation_id(ids[0]))
         try:
-            response = await at_leader(self._router, partition, EXPLAIN, request, seconds_max=SECONDS_MAX)
+            response = await EXPLAIN.at_leader(self._router, partition, request, seconds_max=SECONDS_MAX)
         except NotFound:
             return [None]
-        return [pb.Explanation.FromString(response).invocations[0].SerializeToString()]
+        return [response.invocations[0].SerializeToString()]
 
     async def available(self, asked: Iterable[Awaitable[T]]) -> list[T]:
         """Return the answers that arrive, and set ``lacks_answers`` if any does not."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from holdfast_cluster.admin.access import restrictions
 from holdfast_cluster.admin.invocations.steering import decode_id
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.operations import operation
-from holdfast_cluster.admin.served_node import ServedNode
 from holdfast_cluster.admin.waits.calls import list_calls
 from holdfast_cluster.admin.waits.explanation import explain, for_earlier_release
 from holdfast_cluster.admin.waits.graph import WaitGraph
@@ -18,7 +18,7 @@ from holdfast_proto import admin_pb2 as pb
 class WaitRpcs:
     """A base class of the servicer."""
 
-    _node: ServedNode
+    _node: NodeCore
 
     @operation(Permission.READ, restriction=restrictions.in_implementation, rest="GET /invocations/{invocation=id}/why")
     async def ExplainInvocation(self, request: pb.InvocationRequest, caller: Caller) -> pb.Explanation:
@@ -33,8 +33,8 @@ class WaitRpcs:
         """List the calls that an invocation has made, and count them by state."""
         return await list_calls(WaitGraph(inquiry_at(self._node), caller.covers), decode_id(request.id), request)
 
-    async def explain_to_earlier_release(self, request: bytes) -> bytes:
+    async def explain_to_earlier_release(self, request: pb.InvocationRequest) -> pb.Explanation:
         """Serve a node that forwards ExplainInvocation to the leader, and applies the token's restrictions itself."""
-        invocation_id = decode_id(pb.InvocationRequest.FromString(request).id)
+        invocation_id = decode_id(request.id)
         graph = WaitGraph(inquiry_at(self._node), ANYONE.covers)
-        return for_earlier_release(await explain(graph, invocation_id, sees_payloads=False)).SerializeToString()
+        return for_earlier_release(await explain(graph, invocation_id, sees_payloads=False))

@@ -23,12 +23,11 @@ import msgspec
 from holdfast_cluster.admin import audit
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.leader_requests import EarlierRelease
+from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
-from holdfast_cluster.admin.node_requests import AdminNode
 from holdfast_cluster.admin.workers.relay import Relay, Tunnel
 from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
-from holdfast_cluster.core.routing.catalog_cache import CatalogCache
 from holdfast_cluster.core.security.caller import ForbiddenNamespace
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_cluster.core.security.guards import grpc_caller
@@ -77,18 +76,6 @@ NAME_CHARACTERS_MAX = 120
 STOPPING = "the node is stopping"
 
 Context = grpc.aio.ServicerContext[Any, Any]
-
-
-class WorkersNode(AdminNode, Protocol):
-    """The part of `Node` that the Workers service uses."""
-
-    @property
-    def deployment_admin(self) -> DeploymentAdmin: ...
-    @property
-    def deployments(self) -> CatalogCache: ...
-    @property
-    def relay(self) -> Relay | None:
-        """None until this node is linked with others."""
 
 
 class _SessionEnd(Protocol):
@@ -159,16 +146,25 @@ class _RelayedSession:
 
 
 class WorkersServicer:
-    def __init__(self, node: WorkersNode, tokens: Tokens | None, audit_log: audit.AuditLog) -> None:
+    def __init__(
+        self,
+        node: NodeCore,
+        *,
+        deployments: DeploymentAdmin,
+        relay: Relay | None,
+        tokens: Tokens | None,
+        audit_log: audit.AuditLog,
+    ) -> None:
+        """``relay`` is None in a cluster of one node."""
+        self._deployments = deployments
+        self._relay = relay
         self._audit = audit_log
         self._node = node
         self._tokens = tokens
         self._sessions: set[_SessionEnd] = set()
         self._closed = False
-        self.internal_methods = {
-            **REGISTER_WORKER.served_by(self.register_at_leader),
-            **REGISTER_IN_NAMESPACE.served_by(self.register_at_leader),
-        }
+        node.methods.serve(REGISTER_WORKER, self.register_at_leader)
+        node.methods.serve(REGISTER_IN_NAMESPACE, self.register_at_leader)
 
     def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handler of each method, by name. A session's messages are passed on as bytes."""
@@ -262,7 +258,7 @@ class WorkersServicer:
         conflict = store_conflict(self._node.catalog, offer, self._has_workers)
         if conflict is not None and is_newcomer(self._node.catalog, offer):
             raise Refused(conflict)
-        registration = await self._node.deployment_admin.register_version(offer)
+        registration = await self._deployments.register_version(offer)
         catalog = self._node.catalog
         deployment = catalog.deployments.get(registration.deployment.id, registration.deployment)
         warnings = [*split_release_warnings(catalog, offer), *renaming_warnings(catalog, deployment), conflict]
@@ -282,10 +278,10 @@ class WorkersServicer:
     async def _list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesResponse:
         await self._deployment(request.deployment_id, context)
         nodes = {self._node.name: ""}
-        if not self._node.router.alone and self._node.metadata is not None:
+        if not self._node.router.alone:
             rows = self._node.metadata.view.nodes.values()
             nodes |= {row.name: row.addresses.grpc for row in rows if row.state is not NodeState.REMOVED}
-        relay = self._node.relay
+        relay = self._relay
         reachable = [name for name in nodes if name == self._node.name or (relay is not None and relay.reaches(name))]
         return pb.ListNodesResponse(nodes=nodes, reachable=reachable)
 
@@ -374,7 +370,7 @@ class WorkersServicer:
             await _abort(context, grpc.StatusCode.UNAVAILABLE, STOPPING)
         if wanted == own:
             return self._node.sessions.workers_of(version).accept(worker, "", wake)
-        relay = self._node.relay
+        relay = self._relay
         if relay is not None and relay.reaches(wanted) and metadata.get(workers.RELAY_METADATA) != "1":
             await _abort(context, grpc.StatusCode.ABORTED, f"this is {own}")
         tunnel = None if relay is None else relay.open(wanted, version, worker)

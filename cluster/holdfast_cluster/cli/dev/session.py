@@ -108,7 +108,7 @@ class DevSession:
     async def run(self) -> None:
         """Handle events until a `Stop`. Raise `CommandFailed` if the node fails."""
         self._node.fatal.add_done_callback(lambda done: self.post(NodeFailed(done.result())))
-        self._node.attempts.on_failed = self._attempt_failed
+        self._node.apps.attempts.on_failed = self._attempt_failed
         self._spawn(watch(self._target.root, self._target.suffixes, lambda files: self.post(FilesChanged(files))))
         try:
             await self._start_app()
@@ -282,10 +282,10 @@ def _on_signal(session: DevSession, report: Callable[[str], None]) -> None:
 
 
 def _report_addresses(node: Node, report: Callable[[str], None]) -> None:
-    host, scheme = node.config.listen.host, node.security.scheme
+    host, scheme = node.base.config.listen.host, node.base.security.scheme
     report(
         f"node on {scheme}://{host}:{node.http.port} (calls), {host}:{node.grpc.port} (gRPC), "
-        f"{scheme}://{host}:{node.admin.port} (admin); data in {node.config.node.data_dir}"
+        f"{scheme}://{host}:{node.admin.port} (admin); data in {node.base.config.node.data_dir}"
     )
     report(f"UI    {scheme}://{'localhost' if host == '127.0.0.1' else host}:{node.admin.port}/ui/")
 

@@ -62,6 +62,7 @@ from holdfast_cluster.core.coordination.metadata import (
     to_rows,
 )
 from holdfast_cluster.core.routing.links import Channel, Links
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.runtime.files import Disk
 from holdfast_log.types import server_of
 
@@ -87,7 +88,7 @@ class Coordination:
 
     def __init__(
         self,
-        own: Announce,
+        name: str,
         voters: Sequence[str],
         founding: Found,
         *,
@@ -104,18 +105,18 @@ class Coordination:
         With ``guarded``, only founders and nodes that an operator has added may take part. With ``retiring``, this
         node drains itself. ``siblings`` are the other processes of its server.
         """
-        self.name = own.name
+        self.name = name
         self.controller = ""
-        self._own = own
+        self._own: Announce | None = None  # None until `start`
         self._founding = msgspec.structs.replace(founding, voters=tuple(sorted(voters)[:VOTERS_MAX]))
         self._links = links
         self._clock_ms = clock_ms
         self._guarded = guarded
         self._retiring = retiring
         self._siblings = siblings
-        self._group = CoordinationGroup(own.name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
-        self._subscribers: list[Callable[[], None]] = []
-        self._contacts = {own.name: Contact(True, clock_ms())}
+        self._group = CoordinationGroup(name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
+        self._changed: Subscribers[[]] = Subscribers()
+        self._contacts = {name: Contact(True, clock_ms())}
         # The connections that each other node has reported. They are retained when this node stops being the
         # controller, because it may become the controller again without the others noticing the gap.
         self._reported_connections: dict[str, frozenset[str]] = {}
@@ -129,7 +130,9 @@ class Coordination:
 
     # ------------------------------------------------------------ starting and stopping
 
-    def start(self) -> None:
+    def start(self, own: Announce) -> None:
+        """Take part in the group, and announce this node. Its addresses are known only once it listens."""
+        self._own = own
         if self._links is not None:
             self._links.listen(Channel.COORDINATION, self)
         self._group.start()
@@ -185,7 +188,14 @@ class Coordination:
         return sorted(self._connected() - self.view.nodes.keys()) if self.view.founded else []
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        self._subscribers.append(callback)
+        self._changed.subscribe(callback)
+
+    def lost_majority(self, partition: int) -> list[str]:
+        """Return the partition's voters that are not connected to this node, if the others are no majority."""
+        view = self.view
+        voters = view.placements[partition].voters if partition in view.placements else view.voters
+        lost = sorted(set(voters) - self._connected() - {self.name})
+        return lost if 2 * len(lost) >= len(voters) else []
 
     def refusal(self, node: str) -> str:
         """Return why ``node`` may not take part; empty if it may, or if this node has no metadata yet."""
@@ -279,6 +289,7 @@ class Coordination:
         It must while a node is silent, because silence is recorded after a delay, and a voter replaced after a longer
         one.
         """
+        assert self._own is not None, "the maintenance begins with `start`"
         now_ms, controls = self._clock_ms(), self.controller == self.name
         for name in self.view.nodes.keys() - self._contacts.keys():
             self._contacts[name] = Contact(False, now_ms)  # not connected since this process started
@@ -348,8 +359,7 @@ class Coordination:
         for node in self._connected():
             if replaced or (self._group.member is not None and node not in self._group.voters):
                 self._share(node)
-        for callback in self._subscribers:
-            callback()
+        self._changed.notify()
 
     def _set_controller(self, controller: str) -> None:
         """Switch to a new controller.

@@ -39,11 +39,12 @@ class HttpServer(ServerState):
         self._server: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
 
-    async def start(self, host: str, port: int, tls: Tls | None = None, *, shared: bool = False) -> None:
-        """Raises OSError when the address can't be bound. With ``shared``, other processes listen on it too."""
+    async def start(self, host: str, port: int, tls: Tls | None = None, *, shared: bool = False) -> int:
+        """Listen, and return the bound port. With ``shared``, other processes listen on it too. Raises OSError."""
         self._server = Listener(self.name, lambda: Http1Connection(self), host, port, tls, BACKLOG, shared=shared)
         self.port = self._server.port
         self._sweep()
+        return self.port
 
     async def close(self, grace_seconds: float, farewell_seconds: float = 0.0) -> None:
         """Stop listening, give running requests ``grace_seconds`` to finish, then abort the remaining connections.

@@ -17,9 +17,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from hashlib import sha256
-from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -42,7 +40,7 @@ from holdfast_cluster.core.ingress.service_check import ServiceCheck
 from holdfast_cluster.core.ingress.spans import IngressTracing
 from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
-from holdfast_cluster.core.routing.local_leader import refusal
+from holdfast_cluster.core.routing.local_leader import is_private, refusal
 from holdfast_cluster.core.routing.messages import (
     Attach,
     Question,
@@ -191,7 +189,6 @@ class Ingress:
         self.closing = False
         self.latency = IngressLatency()
         self.router = router
-        router.is_private = self.is_private
         self._catalog = catalog
         self._catch_up = catch_up
         self._new_id = IdGenerator(clock_ms)
@@ -309,21 +306,11 @@ class Ingress:
         registered = self._catalog().services.get(service)
         return registered is not None and uses_restate_sdk(registered.deployment)
 
-    def is_private(self, service: str, handler: str) -> bool:
-        """Return whether the handler is private in the newest deployment that has it."""
-        catalog = self._catalog()
-        with suppress(CatalogError):
-            return catalog.resolve(service, handler).settings.ingress_private
-        for deployment in sorted(catalog.deployments.values(), key=attrgetter("created_at_ms"), reverse=True):
-            with suppress(CatalogError):
-                return catalog.resolve_at(deployment.id, service, handler).settings.ingress_private
-        return False
-
     def check_public_workflow(self, name: str) -> None:
         """Raise IngressError 400 if the workflow's run is private, so that a client can't probe which keys exist."""
         registered = self._catalog().services.get(name)
         for handler in () if registered is None else registered.service.handlers:
-            if handler.type is HandlerType.WORKFLOW_RUN and self.is_private(name, handler.name):
+            if handler.type is HandlerType.WORKFLOW_RUN and is_private(self._catalog(), name, handler.name):
                 raise ingress_error.private(name, handler.name)
 
     def invocation_of_workflow(self, name: str, key: str) -> bytes:
@@ -344,7 +331,7 @@ class Ingress:
             target = self._catalog().call(service, handler, key, idempotency_key, may_be_empty).target
         except CatalogError as error:
             raise self._unknown(error) from None
-        if self.is_private(service, handler):
+        if is_private(self._catalog(), service, handler):
             raise ingress_error.private(service, handler)
         return idempotent_id(service, target.key, handler, idempotency_key)
 

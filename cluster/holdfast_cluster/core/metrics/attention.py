@@ -12,8 +12,8 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
-from typing import Protocol
 
+from holdfast_cluster.core.config.addresses import ClientAddresses
 from holdfast_cluster.core.metrics.problem_messages import BY_OPERATOR, describe_trouble, remedy, resolved_message
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -51,38 +51,36 @@ Key = tuple[int, str, str, str, str]
 """The identity of a trouble: its kind, service, handler, endpoint address, and its source, limit or deadlock."""
 
 
-class MonitoredNode(Protocol):
-    """The part of `Node` that `Attention` reads."""
-
-    name: str
-    admission: Admission
-    attempts: AttemptCounts
-
-    @property
-    def cli_address(self) -> str:
-        """The ``--address`` that CLI commands need to reach this node; empty if the default works."""
-
-    @property
-    def catalog(self) -> Catalog: ...
-    @property
-    def processors(self) -> Mapping[int, PartitionProcessor]: ...
-    @property
-    def stalled(self) -> Mapping[int, StalledInvocations]: ...
-    @property
-    def movers(self) -> Mapping[int, Mover]: ...
-    @property
-    def endpoints(self) -> EndpointWatch: ...
-
-
 class Attention:
     """Lists one node's current problems (`troubles`), and logs their changes from a background task."""
 
-    def __init__(self, node: MonitoredNode) -> None:
-        self._node = node
-        self.sources: Callable[[], Iterable[pb.SourceState]] = tuple
-        """Returns the states of the sources that this node tracks; set by the admin service."""
-        self.blockages: Callable[[], Iterable[pb.Trouble]] = tuple
-        """Returns the stuck limits and the deadlocks; set by the admin service."""
+    def __init__(
+        self,
+        name: str,
+        *,
+        addresses: ClientAddresses,
+        catalog: Callable[[], Catalog],
+        processors: Mapping[int, PartitionProcessor],
+        stalled: Mapping[int, StalledInvocations],
+        movers: Mapping[int, Mover],
+        admission: Admission,
+        attempts: AttemptCounts,
+        endpoints: EndpointWatch,
+        sources: Callable[[], Iterable[pb.SourceState]],
+        blockages: Callable[[], Iterable[pb.Trouble]],
+    ) -> None:
+        """``blockages`` returns the stuck limits and the deadlocks."""
+        self._name = name
+        self._addresses = addresses
+        self._catalog = catalog
+        self._processors = processors
+        self._stalled = stalled
+        self._movers = movers
+        self._admission = admission
+        self._attempts = attempts
+        self._endpoints = endpoints
+        self._sources = sources
+        self._blockages = blockages
         self._logged: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
         self._task: asyncio.Task[None] | None = None
 
@@ -99,15 +97,15 @@ class Attention:
         found += self._paused_partitions()
         found += self._overloaded()
         found += self._stranded()
-        found += map(copy, self.blockages())
+        found += map(copy, self._blockages())
         for trouble in found:
-            trouble.nodes.append(self._node.name)
+            trouble.nodes.append(self._name)
             trouble.reason = trouble.reason[:REASON_CHARACTERS_MAX]
         return found
 
     def in_use(self) -> Iterator[Deployment]:
         """Yield the deployments in use: the latest of each service, and those that invocations are waiting for."""
-        catalog = self._node.catalog
+        catalog = self._catalog()
         latest = {service.deployment.id for service in catalog.services.values()}
         for deployment in catalog.deployments.values():
             if deployment.id in latest or self._waiting(deployment.address):
@@ -115,13 +113,13 @@ class Attention:
 
     def _waiting(self, address: str) -> int:
         """Count the invocations that are waiting for the endpoint to become reachable."""
-        reconnects = (each.reconnects for each in self._node.stalled.values())
+        reconnects = (each.reconnects for each in self._stalled.values())
         return sum(each.waiting(address) for each in reconnects if each is not None)
 
     def _unreachable(self) -> Iterator[pb.Trouble]:
         """Yield a trouble for each deployment in use whose endpoint does not respond."""
         for deployment in self.in_use():
-            health = self._node.endpoints.health(deployment)
+            health = self._endpoints.health(deployment)
             if health.up is False:
                 yield pb.Trouble(
                     kind=pb.Trouble.UNREACHABLE,
@@ -130,15 +128,15 @@ class Attention:
                     invocations=self._waiting(deployment.address),
                     since_ms=health.since_ms,
                     reason=health.failure,
-                    is_latest=any(each.deployment.id == deployment.id for each in self._node.catalog.services.values()),
+                    is_latest=any(each.deployment.id == deployment.id for each in self._catalog().services.values()),
                 )
 
     def _stranded(self) -> Iterable[pb.Trouble]:
         """Return a trouble for each version and handler, with the reason of the invocation that was found first."""
         found: dict[Origin, pb.Trouble] = {}
-        for mover in self._node.movers.values():
+        for mover in self._movers.values():
             for origin, stays in mover.stranded.items():
-                if (deployment := self._node.catalog.deployments.get(origin.deployment_id)) is None:
+                if (deployment := self._catalog().deployments.get(origin.deployment_id)) is None:
                     continue
                 invocation_id, stay = next(iter(stays.items()))
                 trouble = found.setdefault(origin, pb.Trouble(kind=pb.Trouble.STRANDED, address=deployment.address))
@@ -146,67 +144,67 @@ class Attention:
                     trouble.deployment_id, trouble.service, trouble.handler = origin
                     trouble.since_ms, trouble.reason = stay.since_ms, stay.reason
                     trouble.invocation_id = encode_invocation_id(invocation_id)
-                    use = self._node.catalog.uses.get(origin.service)
+                    use = self._catalog().uses.get(origin.service)
                     trouble.is_latest = not deployment.has_lost_workers and bool(use and use.share_of(deployment.id))
                 trouble.invocations += len(stays)
         return found.values()
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:
-        led = ((number, each.paused_since_ms) for number, each in self._node.processors.items() if each.is_leading)
+        led = ((number, each.paused_since_ms) for number, each in self._processors.items() if each.is_leading)
         paused = {number: since_ms for number, since_ms in led if since_ms is not None}
         if paused:
             yield pb.Trouble(kind=pb.Trouble.CLUSTER_PAUSED, partitions=sorted(paused), since_ms=min(paused.values()))
 
     def _overloaded(self) -> Iterator[pb.Trouble]:
-        for service, each in self._node.admission.overloaded():
+        for service, each in self._admission.overloaded():
             yield pb.Trouble(kind=pb.Trouble.OVERLOADED, service=service, since_ms=each.since_ms, reason=each.reason)
 
     def _source_troubles(self) -> Iterator[pb.Trouble]:
         """Yield a trouble for each Kafka subscription or outbox table that is blocked or has no reader."""
-        for source in self.sources():
+        for source in self._sources():
             if kind := _SOURCE_KINDS.get(source.status):
                 yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
 
     def _handler_troubles(self) -> Iterator[pb.Trouble]:
         """Yield each handler's troubles: its invocations are paused, all its attempts fail, or some keep failing."""
         stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
-        for partition, stalled in self._node.stalled.items():
+        for partition, stalled in self._stalled.items():
             for name, of_handler in stalled.handlers.items():
                 stalls.setdefault(name, []).append((partition, of_handler))
         failing = {
             name: attempts
-            for name, attempts in self._node.attempts.handlers.items()
+            for name, attempts in self._attempts.handlers.items()
             if attempts.failed_in_a_row >= CONSECUTIVE_FAILURES_MIN
         }
         for name in stalls.keys() | failing.keys():
             found = stalls.get(name, [])
             paused = [(partition, each.paused) for partition, each in found if each.paused]
             if paused:
-                yield self._stalled(pb.Trouble.PAUSED, name, paused)
+                yield self._stall_trouble(pb.Trouble.PAUSED, name, paused)
             persistent = [
                 (partition, each.failing_persistently) for partition, each in found if each.failing_persistently
             ]
             attempts = failing.get(name)
             failing_count = sum(len(each.failing) + len(each.failing_persistently) for _, each in found)
             if attempts is not None and (failing_count or (not paused and _is_recent(attempts.failing_since_ms))):
-                trouble = self._stalled(pb.Trouble.FAILING, name, persistent)
+                trouble = self._stall_trouble(pb.Trouble.FAILING, name, persistent)
                 trouble.invocations, trouble.since_ms = failing_count, attempts.failing_since_ms
                 trouble.reason = attempts.last_failure
                 yield trouble
             elif persistent:
-                yield self._stalled(pb.Trouble.BACKING_OFF, name, persistent)
+                yield self._stall_trouble(pb.Trouble.BACKING_OFF, name, persistent)
 
     def _schedule_troubles(self) -> Iterable[pb.Trouble]:
         """Return one trouble for each condition and handler, because a handler may have a schedule per customer."""
         found: dict[Key, pb.Trouble] = {}
-        for stalled in self._node.stalled.values():
+        for stalled in self._stalled.values():
             for condition, service, handler, count, report in stalled.schedules.summary(time.time_ns() // 1_000_000):
                 trouble = pb.Trouble(kind=_SCHEDULE_KINDS[condition], service=service, handler=handler)
                 trouble.schedule, trouble.reason = report.schedule, report.reason
                 found.setdefault(trouble_key(trouble), trouble).schedules += count
         return found.values()
 
-    def _stalled(
+    def _stall_trouble(
         self, kind: pb.Trouble.Kind.ValueType, name: tuple[str, str], found: list[tuple[int, dict[bytes, int]]]
     ) -> pb.Trouble:
         """Build a trouble for the handler ``name``, with the failure of its longest-stalled invocation as the reason.
@@ -216,7 +214,7 @@ class Attention:
         trouble = pb.Trouble(kind=kind, service=name[0], handler=name[1], invocations=sum(len(ids) for _, ids in found))
         if found:
             since_ms, invocation_id, partition = min((*_oldest(ids), partition) for partition, ids in found)
-            processor = self._node.processors.get(partition)
+            processor = self._processors.get(partition)
             row = None if processor is None else processor.invocation(invocation_id)
             trouble.since_ms, trouble.invocation_id = since_ms, encode_invocation_id(invocation_id)
             trouble.reason = (
@@ -238,8 +236,8 @@ class Attention:
     def _probe(self) -> None:
         """Probe the endpoints that are not known to be up, since they may not have been called for a while."""
         for deployment in self.in_use():
-            if self._node.endpoints.health(deployment).up is not True:
-                self._node.endpoints.probe(deployment)
+            if self._endpoints.health(deployment).up is not True:
+                self._endpoints.probe(deployment)
 
     def _log_changes(self, troubles: list[pb.Trouble]) -> None:
         """Log the troubles that are new, that have more paused invocations, or that have ended since the last check."""
@@ -249,7 +247,7 @@ class Attention:
             known = self._logged.get(key)
             if known is None:
                 logger.warning(
-                    "%s; %s", describe_trouble(trouble), with_address_option(remedy(trouble), self._node.cli_address)
+                    "%s; %s", describe_trouble(trouble), with_address_option(remedy(trouble), self._addresses.for_cli())
                 )
             elif trouble.kind != pb.Trouble.PAUSED or trouble.invocations <= known[0].invocations:
                 self._logged[key] = trouble, known[1]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from math import log
 
 import msgspec
@@ -47,6 +47,7 @@ class EndedCounts(msgspec.Struct, array_like=True):
 
 Slot = dict[str, EndedCounts]
 """The counts of one time slot, by "service/handler"."""
+Slots = list[tuple[int, Slot]]
 
 
 class Ring:
@@ -99,10 +100,10 @@ class History:
                 ring.add(self._slot * FINEST_SECONDS, self._latest)
         self._latest = {}
 
-    def encoded(self, minutes: int) -> bytes:
-        """Encode one ring for `merged`, which may run on another node."""
+    def slots(self, minutes: int) -> Slots:
+        """Return the slots of one ring, for `merged`. The latest one goes on counting."""
         self._move_to_rings()
-        return msgspec.msgpack.encode(list(self._rings[minutes].slots))
+        return list(self._rings[minutes].slots)
 
 
 class Point(msgspec.Struct):
@@ -116,7 +117,7 @@ class Point(msgspec.Struct):
 
 
 def merged(
-    minutes: int, encoded: Iterable[bytes], now: float, includes: Callable[[str], bool] = lambda service: True
+    minutes: int, rings: Iterable[Slots], now: float, includes: Callable[[str], bool] = lambda service: True
 ) -> tuple[int, list[Point], dict[str, Point]]:
     """Merge several nodes' rings. Return the interval in milliseconds, the points (oldest first) and each handler's
     total.
@@ -126,8 +127,7 @@ def merged(
     first = last - SLOTS + 1
     points = [EndedCounts() for _ in range(SLOTS)]
     handlers: dict[str, EndedCounts] = {}
-    for one in encoded:
-        slots: Sequence[tuple[int, Slot]] = msgspec.msgpack.decode(one, type=list[tuple[int, Slot]])
+    for slots in rings:
         for number, slot in slots:
             if not first <= number <= last:
                 continue

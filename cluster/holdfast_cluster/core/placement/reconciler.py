@@ -18,10 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from pathlib import Path
 from typing import Protocol
 
 import msgspec
@@ -35,11 +33,9 @@ from holdfast_cluster.core.coordination.metadata import (
 )
 from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, next_step
 from holdfast_cluster.core.placement.planner import plan
-from holdfast_cluster.core.public_log.public_logs import PublicLogs
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.node.replica import Replica
-from holdfast_log.types import PUBLIC_LOG_FIRST, LogError, group_name, public_log_group
-from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_log.types import LogError, group_name, public_log_group
 from holdfast_partition_processor.tables.errors import StoreError
 
 logger = logging.getLogger(__name__)
@@ -87,10 +83,11 @@ class Reconciler:
         metadata: Metadata,
         *,
         clock_ms: Callable[[], int],
+        current_steps: dict[int, str],
         options: ReconcilerOptions | None = None,
     ) -> None:
-        self.current_steps: dict[int, str] = {}
-        """A description of the current step for each partition that this node leads and is still moving."""
+        """In ``current_steps``, it describes what it is doing to each partition that this node leads and moves."""
+        self.current_steps = current_steps
         self._node = node
         self._log = log
         self._host = host
@@ -246,62 +243,7 @@ class Reconciler:
         logger.info("%s was dropped from this node", replica.name)
 
 
-# ---------------------------------------------------------------- hosted replicas
-
-
-def leader_of_log(view: ClusterView, number: int) -> str | None:
+def leader_of_log(metadata: Metadata, number: int) -> str | None:
     """Return the desired leader of a public log, to redirect clients of a node that does not host it."""
-    desired = view.placements.get(public_log_group(number))
+    desired = metadata.view.placements.get(public_log_group(number))
     return None if desired is None else desired.leader or None
-
-
-class PartitionHost:
-    """Implements `ReplicaHost` for partitions and public logs."""
-
-    def __init__(
-        self,
-        log: LogNode,
-        processors: Mapping[int, PartitionProcessor],
-        public_logs: PublicLogs,
-        *,
-        tables: Callable[[int], Path],
-        open_processor: Callable[[int], Awaitable[PartitionProcessor]],
-        close_processor: Callable[[int], Awaitable[None]],
-    ) -> None:
-        """``tables`` returns the directory of a partition's tables.
-
-        ``open_processor`` adds an entry to ``processors``, and ``close_processor`` removes it.
-        """
-        self._log = log
-        self._processors = processors
-        self._public_logs = public_logs
-        self._tables = tables
-        self._open_processor = open_processor
-        self._close_processor = close_processor
-
-    @property
-    def hosted(self) -> Collection[int]:
-        return [*self._processors, *(public_log_group(log.number) for log in self._public_logs)]
-
-    async def open_partition(self, partition: int) -> None:
-        """Open a replica. Tables that remain from an earlier assignment spare the group a snapshot."""
-        if partition not in self._log.hosted:  # It is hosted already if opening the tables failed last time.
-            self._log.open_group(partition)
-        if partition >= PUBLIC_LOG_FIRST:
-            self._public_logs.host(self._log, partition - PUBLIC_LOG_FIRST)
-        else:
-            (await self._open_processor(partition)).start()
-
-    async def drop_partition(self, partition: int) -> None:
-        """Drop the log first: tables without a log are merely stale, but a trimmed log without its tables can't be
-        opened.
-        """
-        dropped = asyncio.Event()
-        self._log.drop_group(partition, dropped.set)
-        if partition >= PUBLIC_LOG_FIRST:
-            self._public_logs.leave(partition - PUBLIC_LOG_FIRST)
-            await dropped.wait()
-        else:
-            await self._close_processor(partition)
-            await dropped.wait()
-            await asyncio.to_thread(shutil.rmtree, self._tables(partition))

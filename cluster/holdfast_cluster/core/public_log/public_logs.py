@@ -24,33 +24,36 @@ def public_log_options(config: Config) -> PublicLogOptions:
 
 
 class PublicLogs:
-    """The hosted public logs by number; empty until `open`."""
+    """The hosted ones among the cluster's ``count`` public logs. Create it before the log node starts."""
 
-    def __init__(self, options: PublicLogOptions, disk: Disk | None = None) -> None:
+    def __init__(
+        self,
+        node: LogNode,
+        count: int,
+        options: PublicLogOptions,
+        *,
+        leader_elsewhere: Callable[[int], str | None] = lambda number: None,
+        disk: Disk | None = None,
+    ) -> None:
+        """``leader_elsewhere`` returns the desired leader of a log that this node does not host."""
         self.options = options
-        self.leader_elsewhere: Callable[[int], str | None] = lambda number: None
-        """Returns the desired leader of a log that this node does not host."""
+        self._node = node
+        self._count = count
+        self._leader_elsewhere = leader_elsewhere
         self._disk = disk or FileDisk()
         self._logs: dict[int, PublicLog] = {}
-        self._count = 0
-        self._opened = False
         self._wal_read_lock = asyncio.Lock()
-
-    def open(self, node: LogNode, count: int) -> None:
-        """Open the hosted ones among the cluster's ``count`` logs. Call this before the log node starts."""
-        self._count = count
         for number in range(count):
             if public_log_group(number) in node.hosted:
-                self.host(node, number)
-        self._opened = True
+                self.host(number)
 
     def __iter__(self) -> Iterator[PublicLog]:
         """Iterate over the logs that this node hosts."""
         return iter(self._logs.values())
 
-    def host(self, node: LogNode, number: int) -> None:
+    def host(self, number: int) -> None:
         """Start serving a log whose group this node hosts."""
-        group, call_soon = node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
+        group, call_soon = self._node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
         log = self._logs[number] = PublicLog(number, group, self.options, disk=self._disk, call_soon=call_soon)
         log.start()
 
@@ -59,14 +62,12 @@ class PublicLogs:
         self._logs.pop(number).close()
 
     def get(self, number: int) -> PublicLog:
-        """Return a log that this node hosts. Raises UnknownLog, LogNotLed or NotReady."""
-        if not self._opened:
-            raise NotReady("the node is starting")
+        """Return a log that this node hosts. Raises UnknownLog or LogNotLed."""
         if number >= self._count:
             raise UnknownLog(number, self._count)
         log = self._logs.get(number)
         if log is None:
-            raise LogNotLed(number, self.leader_elsewhere(number))
+            raise LogNotLed(number, self._leader_elsewhere(number))
         return log
 
     def readable(self, number: int) -> PublicLog:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from holdfast_cluster.core.routing.messages import Answer, Deployed, Deployments
 from holdfast_cluster.core.routing.request import Request
 from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
@@ -30,19 +31,23 @@ CaughtUp = Callable[[], None]
 
 
 class CatalogCache:
-    """Holds the latest catalog that this node knows, and calls the `on_change` callbacks when it is replaced."""
+    """Holds the latest catalog that this node knows, and notifies ``changed`` when it is replaced."""
 
     def __init__(self, router: Router, defaults: Settings) -> None:
         self.catalog = Catalog.of((), defaults)
         self.index = -1
         """Index of the last entry of partition 0's log that the catalog reflects."""
-        self.on_change: list[Callable[[], None]] = []
+        self.changed: Subscribers[[]] = Subscribers()
         self._router = router
         self._pending: _CatalogRequest | None = None
         self._waiting: list[CaughtUp] = []  # These arrived after the pending poll was sent, so they need the next one.
         self._timer: asyncio.TimerHandle | None = None
         self._until_loaded: list[CaughtUp] | None = []  # None once the catalog is loaded.
         self._polls = 0
+        router.refreshed.subscribe(self.load)
+
+    def current(self) -> Catalog:
+        return self.catalog
 
     @property
     def is_loaded(self) -> bool:
@@ -56,7 +61,7 @@ class CatalogCache:
             self._until_loaded.append(done)
 
     def load(self) -> None:
-        """Have the catalog confirmed, if that is still needed and possible. Call it when leaders have changed."""
+        """Have the catalog confirmed, if that is still needed and possible."""
         if self._until_loaded is not None and self._pending is None and self._router.is_led(CATALOG_PARTITION):
             self._ask()
 
@@ -72,8 +77,7 @@ class CatalogCache:
             self.catalog = Catalog.of(
                 rows.deployments, self.catalog.defaults, rows.overrides, rows.limits, index, rows.namespaces
             )
-            for changed in self.on_change:
-                changed()
+            self.changed.notify()
 
     def poll(self) -> None:
         """Poll the leader now, unless this node has a replica of partition 0, whose log delivers the changes."""

@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.routing import ingress_error
-from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader
+from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader, Unavailable
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.routing.answers import refusal_of_answer
 from holdfast_cluster.core.routing.ingress_error import IngressError
@@ -42,6 +44,7 @@ from holdfast_cluster.core.routing.messages import (
 )
 from holdfast_cluster.core.routing.request import LeaderState, Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
@@ -90,20 +93,35 @@ def refusal(error: IngressError) -> Refused:
 _JOINED = LeaderState(joined=True)
 
 
+async def _no_administration(method: str, request: bytes) -> bytes:
+    raise Unavailable("this node serves no admin operations")
+
+
+def is_private(catalog: Catalog, service: str, handler: str) -> bool:
+    """Return whether the handler is private in the newest deployment that has it."""
+    with suppress(CatalogError):
+        return catalog.resolve(service, handler).settings.ingress_private
+    for deployment in sorted(catalog.deployments.values(), key=attrgetter("created_at_ms"), reverse=True):
+        with suppress(CatalogError):
+            return catalog.resolve_at(deployment.id, service, handler).settings.ingress_private
+    return False
+
+
 class LocalLeader(RequestHolder):
     """The adapter between requests and the processor of one local partition."""
 
     def __init__(
         self,
         processor: PartitionProcessor,
-        administration: Administration,
-        is_private: Callable[[str, str], bool],
+        catalog: Callable[[], Catalog],
+        *,
+        administration: Administration = _no_administration,
         admission: Admission | None = None,
     ) -> None:
         """Without ``admission``, every new invocation is submitted immediately."""
         self.processor = processor
         self._admission = admission
-        self._is_private = is_private
+        self._catalog = catalog
         self._administration = administration
 
     def ask(self, request: Request) -> None:
@@ -239,7 +257,7 @@ class LocalLeader(RequestHolder):
 
     def _refuse_if_private(self, request: Request, target: Target) -> bool:
         """Return whether the request was refused."""
-        if not self._is_private(target.service, target.handler):
+        if not is_private(self._catalog(), target.service, target.handler):
             return False
         self._refuse(request, ingress_error.private(target.service, target.handler))
         return True

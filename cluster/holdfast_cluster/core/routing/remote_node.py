@@ -270,23 +270,25 @@ class RemoteNodes:
     relay to (its `Presence`). Implements `LinkReceiver`.
     """
 
-    def __init__(self, links: Links, router: Router, grpc_address: str, catalog: CatalogCache | None = None) -> None:
-        """``grpc_address`` is the address at which clients reach this node."""
+    def __init__(
+        self, links: Links, router: Router, grpc_address: Callable[[], str], catalog: CatalogCache | None = None
+    ) -> None:
+        """``grpc_address`` returns the address at which clients reach this node."""
         self._links = links
         self._router = router
         self._grpc_address = grpc_address
         self._catalog = catalog
         self._nodes: dict[str, RemoteNode] = {}
         self._presence_changed = asyncio.Event()  # set when a peer sends its presence or disconnects
-        router.on_leading, router.announce = self._announce, links.announce
+        router.routes_changed.subscribe(self._announce)
         if catalog is not None:
-            catalog.on_change.append(self._announce)
+            catalog.changed.subscribe(self._announce)
         links.listen(Channel.REQUESTS, self)
 
     def grpc_address(self, node: str) -> str:
         """Return the address at which clients reach a node, or an empty string while it is not connected."""
         if node == self._links.node:
-            return self._grpc_address
+            return self._grpc_address()
         found = self._nodes.get(node)
         return "" if found is None else found.presence.grpc_address
 
@@ -340,4 +342,4 @@ class RemoteNodes:
 
     def _presence(self) -> Presence:
         catalog = -1 if self._catalog is None else self._catalog.index
-        return Presence(self._router.leads, self._router.reaches, self._grpc_address, catalog)
+        return Presence(self._router.leads, self._router.reaches, self._grpc_address(), catalog)

@@ -18,13 +18,11 @@ import time
 from collections.abc import Callable
 from typing import Protocol, TypeAlias, cast
 
-from holdfast_cluster.core.routing.admin_error import Unavailable
-from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError
-from holdfast_cluster.core.routing.local_leader import Administration, LocalLeader, refusal
+from holdfast_cluster.core.routing.local_leader import LocalLeader, refusal
 from holdfast_cluster.core.routing.request import Request, RequestHolder
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 
@@ -61,25 +59,24 @@ Leader: TypeAlias = LocalLeader | Peer
 
 
 class Router(RequestHolder):
-    """Sends each request to its partition's leader, and holds ("parks") requests while there is none.
+    """Sends each request to its partition's leader, and holds ("parks") requests while there is none."""
 
-    ``alone`` means that the cluster consists of this one node.
-    """
-
-    def __init__(self, partitions: int, *, alone: bool = True, admission: Admission | None = None) -> None:
-        self._admission = admission
+    def __init__(
+        self,
+        partitions: int,
+        *,
+        alone: bool = True,
+        announce: Callable[[int], None] = lambda size: None,
+        lost_majority: Callable[[int], list[str]] = lambda partition: [],
+    ) -> None:
         self.peers: dict[str, Peer] = {}
-        self.on_leading: Callable[[], None] = lambda: None
-        """Called when the set of partitions that this node leads or reaches has changed."""
-        self.announce: Callable[[int], None] = lambda size: None
+        self.routes_changed: Subscribers[[]] = Subscribers()
+        """Notified when the set of partitions that this node leads or reaches has changed."""
+        self.refreshed: Subscribers[[]] = Subscribers()
+        """Notified after each refresh, when the leader of any partition may have changed."""
+        self.announce = announce
         """Warns the other nodes that this one is about to process so many bytes without a pause."""
-        self.administration: Administration = _no_administration
-        """Runs the admin operations that arrive through `ask` for partitions that this node leads."""
-        self.is_private: Callable[[str, str], bool] = lambda service, handler: False
-        """Returns whether a handler's invocations are hidden from clients."""
-        self.on_refreshed: Callable[[], None] = lambda: None
-        """Called after each refresh, when the leader of any partition may have changed."""
-        self.lost_majority: Callable[[int], list[str]] = lambda partition: []
+        self.lost_majority = lost_majority
         """Returns the disconnected nodes of a partition, if the others are too few to elect a leader."""
         self.alone = alone
         """Whether this is a single-node cluster, in which no other node can lead."""
@@ -138,11 +135,9 @@ class Router(RequestHolder):
             if leader is not None and not isinstance(leader, LocalLeader) and number in leader.leads
         }
 
-    def host(self, processor: PartitionProcessor) -> None:
-        """Register this node's replica of a partition."""
-        self._local[processor.partition] = LocalLeader(
-            processor, lambda *rpc: self.administration(*rpc), lambda *name: self.is_private(*name), self._admission
-        )
+    def host(self, replica: LocalLeader) -> None:
+        """Register this node's replica of a partition, which receives the requests while it leads."""
+        self._local[replica.processor.partition] = replica
 
     def hosts(self, partition: int) -> bool:
         """Return whether this node has a replica of the partition."""
@@ -191,8 +186,8 @@ class Router(RequestHolder):
                 request.on_leader_unavailable(NotLeader(partition, None), maybe_accepted=True)
             self._ask_parked(partition)
         if (self.leads, self.reaches) != before_all:
-            self.on_leading()
-        self.on_refreshed()
+            self.routes_changed.notify()
+        self.refreshed.notify()
 
     def _leader(self, partition: int) -> Leader | None:
         """Return where the partition's requests should go: this node, the peer with the highest term, or nowhere."""
@@ -266,10 +261,6 @@ class Router(RequestHolder):
         if leader is None:
             raise NotLeader(target, None)
         leader.deliver(target, ingest, durable, failed)
-
-
-async def _no_administration(method: str, request: bytes) -> bytes:
-    raise Unavailable("this node is starting")
 
 
 def _no_leader(partition: int) -> IngressError:

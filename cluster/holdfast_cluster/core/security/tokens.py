@@ -34,6 +34,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.config.loading import parse_toml
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_cluster.core.security.caller import HOW_TO_CHOOSE, Caller, ForbiddenNamespace
 from holdfast_cluster.core.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.core.security.permissions import (
@@ -226,8 +227,8 @@ class Refusal(Enum):
 class SignOn(Protocol):
     """The checks of a provider's tokens. Their implementation needs an extra, so it is imported only if it is used."""
 
-    on_changed: Callable[[], None]
-    """Called when the grants have changed, before a request can use them."""
+    changed: Subscribers[[]]
+    """Notified when the grants have changed, before a request can use them."""
 
     def grants(self) -> dict[str, Entry]:
         """Return the grants, by a description of whom they apply to."""
@@ -256,13 +257,13 @@ class Tokens:
     def __init__(self, path: str | None, sign_on: SignOn | None = None) -> None:
         """Raises TokensError."""
         self.refused = Counter[Refusal]()
-        self.on_denied: Callable[[Denial], None] = lambda _: None
-        self.on_changed: Callable[[Mapping[str, Entry]], None] = lambda _: None
-        """Called with the entries of a changed file, before a request can use them."""
+        self.denied: Subscribers[[Denial]] = Subscribers()
+        self.changed: Subscribers[[Mapping[str, Entry]]] = Subscribers()
+        """Notified with the entries of a changed file, before a request can use them."""
         self.sign_on = sign_on
         self._file = None if path is None else _TokenFile(path, self._announce_change)
         if sign_on is not None:
-            sign_on.on_changed = self._announce_change
+            sign_on.changed.subscribe(self._announce_change)
         self._next_log = 0.0
         self._unlogged = 0
 
@@ -284,12 +285,12 @@ class Tokens:
         return listed if self.sign_on is None else listed | self.sign_on.grants()
 
     def _announce_change(self) -> None:
-        self.on_changed(self.entries())
+        self.changed.notify(self.entries())
 
     def deny(self, denial: Denial) -> None:
         """Count and report a request that `admit` has passed, but that goes beyond its services or namespaces."""
         self.refused[Refusal.FORBIDDEN] += 1
-        self.on_denied(denial)
+        self.denied.notify(denial)
 
     def report(self, given: Credential, named: str | None, what: str, reason: str) -> None:
         """Report a request that `admit` has refused, in the namespace that it names if its token allows that."""
@@ -298,7 +299,7 @@ class Tokens:
             _, caller = access.select(named)
             with suppress(BadNamespace, ForbiddenNamespace):
                 caller = caller.choose(named)
-        self.on_denied(Denial(caller, what, reason))
+        self.denied.notify(Denial(caller, what, reason))
 
     async def authenticate_waiting(self, given: Credential) -> Access | Refusal:
         """Like `authenticate`, but ask the provider for a key that is not known yet."""

@@ -50,7 +50,7 @@ class Report(Enum):
 
     HEARTBEAT = b"heartbeat\n"
     EXPAND = b"expand\n"
-    """Process 0 has accepted the data directory, and all members of the cluster support several processes."""
+    """Process 0 has accepted the data directory, so the others may start."""
     READY = b"ready\n"
     IDLE = b"idle\n"
     """The process is stopping and has answered its clients. It waits for an empty line before it closes its partitions.

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol
 
 from holdfast_cluster.admin.listener import LEADING, NodeStatus, ServerReadiness
-from holdfast_cluster.admin.node_methods import BYTES, NOTHING, Handlers, NodeMethod, ResponseT, as_json
+from holdfast_cluster.admin.node_methods import BYTES, NOTHING, MethodTable, NodeMethod, ResponseT, as_json
 from holdfast_cluster.admin.node_requests import NodeRequests
-from holdfast_cluster.core.coordination.coordination import Coordination
+from holdfast_cluster.core.coordination.metadata import Metadata
 from holdfast_cluster.core.metrics.catalog import PROCESS_UP, Reading
-from holdfast_cluster.core.routing.admin_error import AdminError
-from holdfast_cluster.node.processes.supervised import SupervisedProcess
+from holdfast_cluster.node.processes.layout import ProcessLayout
 
 Readiness = tuple[bool, dict[str, str], list[str]]
 """Whether a process is ready, its role in each partition, and its write problems."""
@@ -22,21 +20,18 @@ METRICS_SECONDS_MAX = 4.0
 """Both deadlines are shorter than the usual timeouts of probes and scrapes, so a hung process doesn't hide the rest."""
 
 
-class ProcessNode(NodeStatus, Protocol):
-    metadata: Coordination | None
-    others: NodeRequests | None
-
-
 class SiblingStatus:
     """Implements `ServerStatus` in process 0, and answers its requests in the other processes."""
 
-    def __init__(self, node: ProcessNode, process: SupervisedProcess) -> None:
-        self.internal_methods: Handlers = {
-            **READINESS.served_by(self._own_readiness),
-            **METRICS.served_by(lambda _: self._own_page([])),
-        }
+    def __init__(
+        self, node: NodeStatus, layout: ProcessLayout, metadata: Metadata, others: NodeRequests, methods: MethodTable
+    ) -> None:
+        methods.serve(READINESS, self._own_readiness)
+        methods.serve(METRICS, lambda _: self._own_page([]))
         self._node = node
-        self._process = process
+        self._layout = layout
+        self._metadata = metadata
+        self._others = others
 
     async def readiness(self) -> ServerReadiness:
         responses = await self._ask_siblings(READINESS, READINESS_SECONDS_MAX)
@@ -58,7 +53,7 @@ class SiblingStatus:
         from holdfast_cluster.core.metrics.metrics import merge_pages  # Imported on first use, to speed up the start.
 
         responses = await self._ask_siblings(METRICS, METRICS_SECONDS_MAX)
-        numbers = self._process.layout.siblings
+        numbers = self._layout.siblings
         up = [Reading(PROCESS_UP, page is not None, (str(numbers[name]),)) for name, page in responses.items()]
         own = await self._own_page([Reading(PROCESS_UP, True, ("0",)), *up])
         return await asyncio.to_thread(merge_pages, [own, *filter(None, responses.values())])
@@ -69,23 +64,12 @@ class SiblingStatus:
     async def _own_page(self, more: list[Reading]) -> bytes:
         from holdfast_cluster.core.metrics.metrics import page
 
-        return await asyncio.to_thread(page, [*self._node.readings(), *more], str(self._process.layout.number))
+        return await asyncio.to_thread(page, [*self._node.readings(), *more], str(self._layout.number))
 
     async def _ask_siblings(
         self, method: NodeMethod[None, ResponseT], seconds_max: float
     ) -> dict[str, ResponseT | None]:
         """Return the response of each other process that should be running, or None if it does not respond."""
-        layout, metadata, others = self._process.layout, self._node.metadata, self._node.others
-        if others is None or metadata is None or not self._process.may_expand():
-            return {}
-        wanted, members = layout.server.node.processes, metadata.view.nodes
-        names = [name for name, number in layout.siblings.items() if number < wanted or name in members]
-
-        async def ask(name: str) -> ResponseT | None:
-            try:
-                async with asyncio.timeout(seconds_max):
-                    return await others.call(name, method, None)
-            except (AdminError, TimeoutError):
-                return None
-
-        return dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
+        wanted, members = self._layout.server.node.processes, self._metadata.view.nodes
+        names = [name for name, number in self._layout.siblings.items() if number < wanted or name in members]
+        return await self._others.call_each(names, method, None, seconds_max=seconds_max)

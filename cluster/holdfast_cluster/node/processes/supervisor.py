@@ -99,15 +99,11 @@ def _reserve_ports(config: Config, stack: ExitStack) -> Config:
     The processes would share a port with another server unnoticed, so this checks that nothing listens on it.
     """
     listen, ports = config.listen, {}
-    for what, field, port in (
-        ("HTTP ingress", "http_port", listen.http),
-        ("gRPC listener", "grpc_port", listen.grpc),
-        ("admin listener", "admin_port", listen.admin),
-    ):
+    for listener, port in (("http", listen.http), ("grpc", listen.grpc), ("admin", listen.admin)):
         try:
-            ports[field] = stack.enter_context(reserve_port(listen.host, port))
+            ports[f"{listener}_port"] = stack.enter_context(reserve_port(listen.host, port))
         except OSError as error:
-            raise cannot_listen(what, f"listen.{field}", listen.host, port, error) from error
+            raise cannot_listen(listener, listen.host, port, error) from error
     return replace(config, listen=replace(listen, **ports))
 
 

@@ -15,6 +15,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_cluster.core.security.sign_on.keys import ProviderKeys
 from holdfast_cluster.core.security.sign_on.oauth import (
     CodeFlow,
@@ -64,7 +65,7 @@ class Provider:
 
     def __init__(self, path: str, audience: str | None = None) -> None:
         """``audience`` replaces that of the file. Raises TokensError."""
-        self.on_changed: Callable[[], None] = lambda: None
+        self.changed: Subscribers[[]] = Subscribers()
         self._path = path
         self._stamp = file_stamp(SETTING, path)
         self.settings = settings = read_settings(path)
@@ -205,7 +206,7 @@ class Provider:
             if (stamp := file_stamp(SETTING, self._path)) != self._stamp:
                 self._apply(read_settings(self._path))
                 self._stamp = stamp
-                self.on_changed()
+                self.changed.notify()
             self._problem = ""
         except TokensError as error:
             if self._problem != str(error):

@@ -1,0 +1,97 @@
+"""Builds a node's admin service, and runs its background work."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from holdfast_cluster.admin.audit_tokens import TokenAudit
+from holdfast_cluster.admin.cluster.membership import ClusterAdmin
+from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.version_keeper import VersionKeeper
+from holdfast_cluster.admin.deployments.workers import list_workers
+from holdfast_cluster.admin.node_core import NodeCore
+from holdfast_cluster.admin.servicer import AdminServicer
+from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.registry import SourceRegistry
+from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.waits.blockages import BlockageWatch
+from holdfast_cluster.core.backup.node_backup import NodeBackup
+from holdfast_cluster.core.metrics.attention import Attention
+from holdfast_cluster.core.routing.admission import Admission
+from holdfast_cluster.node.apps import Apps
+from holdfast_cluster.node.foundation import Foundation, clock_ms
+from holdfast_partition_processor.endpoints.discovery import discover
+
+
+class Administration:
+    def __init__(
+        self,
+        base: Foundation,
+        core: NodeCore,
+        apps: Apps,
+        *,
+        admission: Admission,
+        backup: NodeBackup | None,
+        current_steps: Mapping[int, str],
+    ) -> None:
+        config, security = base.config, base.security
+        self.deployments = DeploymentAdmin(
+            core, discover=partial(discover, tls=security.endpoint_context), http=apps.http, clock_ms=clock_ms
+        )
+        self._versions = VersionKeeper(core, self.deployments, config.workers, clock_ms)
+        kafka = KafkaAdmin(core.processors, core.deployments.current)
+        self.sources = SourceRegistry(core.processors, lambda: kafka.plan().subscriptions)
+        self._blockages = BlockageWatch(core, config.invoker.stuck_after_ms)
+        self.attention = Attention(
+            core.name,
+            addresses=base.addresses,
+            catalog=core.deployments.current,
+            processors=core.processors,
+            stalled=core.stalled,
+            movers=core.movers,
+            admission=admission,
+            attempts=apps.attempts,
+            endpoints=apps.watch,
+            sources=self.sources.states,
+            blockages=self._blockages.troubles,
+        )
+        replace_after_ms = 0 if config.cluster.alone else config.cluster.replace_after_ms
+        cluster = ClusterAdmin(core, current_steps=current_steps, replace_after_ms=replace_after_ms)
+        self.queries = Queries(core, cluster.status, partial(list_workers, core), config.invoker.protocol_max)
+        self.servicer = AdminServicer(
+            core,
+            config,
+            deployments=self.deployments,
+            cluster=cluster,
+            kafka=kafka,
+            sources=self.sources,
+            attention=self.attention,
+            backup=backup,
+            query=self.queries.answer,
+            deny=security.deny,
+        )
+        self.audit = self.servicer.audit
+        self.token_audit = TokenAudit(security.tokens, self.audit, base.directory)
+
+    def start(self) -> None:
+        """Start the periodic checks, once every partition has a leader."""
+        self.attention.start()
+        self._blockages.start()
+        self._versions.start()
+
+    def leadership_changed(self) -> None:
+        self.servicer.jobs.wake()
+        self.servicer.erasures.wake()
+
+    async def stop(self) -> None:
+        """End the background work. Requests are still served and audited."""
+        self.attention.close()
+        self._blockages.close()
+        await self._versions.close()
+        await self.servicer.jobs.close()
+        await self.servicer.erasures.close()
+
+    async def close_audit(self) -> None:
+        await self.token_audit.close()
+        await self.servicer.audit_table.close()

@@ -1,0 +1,95 @@
+"""What a node of any role opens before it builds its components: its keys, its connections to peers, and its log."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from holdfast_cluster.core.config.addresses import ClientAddresses, ListenerName
+from holdfast_cluster.core.config.config import Config
+from holdfast_cluster.core.public_log.grpc_api import LogServicer
+from holdfast_cluster.core.public_log.public_logs import PublicLogs
+from holdfast_cluster.core.routing.remote_node import RemoteNodes
+from holdfast_cluster.core.security.security import Security, open_security
+from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
+from holdfast_cluster.node.start_failure import cannot_listen
+from holdfast_log.node.log_node import LogNode
+from holdfast_log.runtime.tls import Tls
+from holdfast_partition_processor.leader.clock import SteadyClock
+from holdfast_proto.wall_clock import wall_clock_ms
+
+LAST_RESPONSES_SECONDS = 1.0
+"""Extra time after the stop grace period, to send the responses that report that the node is stopping."""
+
+_ELAPSED = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""A monotonic clock that keeps running while the machine sleeps, if the system has one."""
+
+
+def _elapsed_ms() -> float:
+    return time.clock_gettime(_ELAPSED) * 1_000
+
+
+clock_ms = SteadyClock(wall_clock_ms, _elapsed_ms)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Foundation:
+    config: Config
+    started_at_ms: int
+    security: Security
+    addresses: ClientAddresses
+    fatal: asyncio.Future[BaseException]
+    """Resolves to the error if the node can't continue. The process must then exit without stopping the node, because
+    the disk's state can't be trusted."""
+    fabric: Fabric | None
+    log: LogNode
+
+    @classmethod
+    async def open(cls, config: Config, *, partitions: int, has_siblings: bool = False) -> Foundation:
+        """Raises LogError (DirectoryInUse, WrongDirectory, ...) or OSError, after releasing what it has opened."""
+        security, started_at_ms = open_security(config), clock_ms()
+        fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        fabric = await open_fabric(config, security.nodes)
+        return cls(
+            config=config,
+            started_at_ms=started_at_ms,
+            security=security,
+            addresses=ClientAddresses(config.listen, security.scheme),
+            fatal=fatal,
+            fabric=fabric,
+            log=await open_log(config, partitions, fabric, has_siblings=has_siblings, on_fatal=partial(_fail, fatal)),
+        )
+
+    @property
+    def directory(self) -> Path:
+        return Path(self.config.node.data_dir)
+
+    def fail(self, error: BaseException) -> None:
+        _fail(self.fatal, error)
+
+    def history(self) -> str:
+        return history_of(self.config, self.fabric)
+
+    def log_servicer(self, logs: PublicLogs, remote: RemoteNodes | None) -> LogServicer:
+        return LogServicer(logs, (lambda node: "") if remote is None else remote.grpc_address, self.history)
+
+    async def listen(self, listener: ListenerName, start: Callable[[str, int, Tls | None], Awaitable[int]]) -> None:
+        """Start a listener at its configured port. Raises OSError."""
+        try:
+            await self.addresses.bind(listener, lambda host, port: start(host, port, self.security.clients))
+        except OSError as error:
+            raise cannot_listen(listener, self.config.listen.host, self.addresses.port(listener), error) from error
+
+    async def close(self) -> None:
+        if self.fabric is not None:
+            await self.fabric.links.close()
+        await self.log.close()
+
+
+def _fail(fatal: asyncio.Future[BaseException], error: BaseException) -> None:
+    if not fatal.done():
+        fatal.set_result(error)

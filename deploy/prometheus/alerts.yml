@@ -143,6 +143,14 @@ groups:
         annotations:
           summary: "A scheduled run of {{ $labels.service }}/{{ $labels.handler }} failed within the last hour"
           runbook: docs/runbook.md#a-schedule-fails
+      - alert: HoldfastScheduleSkips
+        expr: >-
+          sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="skipped"}[1h])) > 0
+          unless sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="started"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Every scheduled run of {{ $labels.service }}/{{ $labels.handler }} in the last hour was skipped"
+          runbook: docs/runbook.md#a-schedule-skips-runs
 
       - alert: HoldfastBackupBehind
         expr: holdfast_backup_lag_seconds > 60 or holdfast_backup_failing > 0

@@ -63,6 +63,21 @@ tests:
       - eval_time: 80m
         alertname: HoldfastScheduleFails
         exp_alerts: []
+  - name: a schedule that skips all its runs raises an alert, one that skips some does not
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="reports",handler="daily",outcome="started"}', values: "3x20"}
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="reports",handler="daily",outcome="skipped"}', values: "0x5 1x15"}
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="cache",handler="refresh",outcome="started"}', values: "0+1x20"}
+      - {series: 'holdfast_schedule_runs_total{instance="a",service="cache",handler="refresh",outcome="skipped"}', values: "0+1x20"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: HoldfastScheduleSkips
+        exp_alerts:
+          - exp_labels: {service: reports, handler: daily, severity: warning}
+            exp_annotations:
+              summary: Every scheduled run of reports/daily in the last hour was skipped
+              runbook: docs/runbook.md#a-schedule-skips-runs
   - name: a backup whose last verification is two days old raises an alert
     interval: 5m
     input_series:

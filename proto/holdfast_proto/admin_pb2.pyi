@@ -4280,6 +4280,8 @@ class ScheduleState(_message.Message):
     MISSED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    SKIPPED_FROM_MS_FIELD_NUMBER: _builtins.int
+    SKIPPED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     in_code: _builtins.bool
     """True if it is declared in the code of its service."""
     paused: _builtins.bool
@@ -4304,6 +4306,10 @@ class ScheduleState(_message.Message):
     """Why the schedule can't run, if it can't."""
     warning: _builtins.str
     """Why it may run at other times than its cron line or time zone suggests."""
+    skipped_from_ms: _builtins.int
+    """The first of the latest due times that were skipped in a row. 0 after their backfill."""
+    skipped_until_ms: _builtins.int
+    """The last of them."""
     @_builtins.property
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     @_builtins.property
@@ -4335,10 +4341,12 @@ class ScheduleState(_message.Message):
         missed_until_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
         warning: _builtins.str = ...,
+        skipped_from_ms: _builtins.int = ...,
+        skipped_until_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "failed", b"failed", "in_code", b"in_code", "last_due_ms", b"last_due_ms", "last_failure", b"last_failure", "last_invocation_id", b"last_invocation_id", "missed_from_ms", b"missed_from_ms", "missed_until_ms", b"missed_until_ms", "modified_at_ms", b"modified_at_ms", "next_ms", b"next_ms", "paused", b"paused", "problem", b"problem", "running_invocation_id", b"running_invocation_id", "schedule", b"schedule", "skipped", b"skipped", "started", b"started", "waiting_ms", b"waiting_ms", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "failed", b"failed", "in_code", b"in_code", "last_due_ms", b"last_due_ms", "last_failure", b"last_failure", "last_invocation_id", b"last_invocation_id", "missed_from_ms", b"missed_from_ms", "missed_until_ms", b"missed_until_ms", "modified_at_ms", b"modified_at_ms", "next_ms", b"next_ms", "paused", b"paused", "problem", b"problem", "running_invocation_id", b"running_invocation_id", "schedule", b"schedule", "skipped", b"skipped", "skipped_from_ms", b"skipped_from_ms", "skipped_until_ms", b"skipped_until_ms", "started", b"started", "waiting_ms", b"waiting_ms", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4352,12 +4360,15 @@ class RunScheduleRequest(_message.Message):
     FROM_MS_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    AGAIN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     from_ms: _builtins.int
     """The start of the period. With 0, one run starts now."""
     until_ms: _builtins.int
     """The end of the period, inclusive. 0 means now."""
     dry_run: _builtins.bool
+    again: _builtins.bool
+    """Include the due times that have had a run. A run that is still retained is never repeated."""
     def __init__(
         self,
         *,
@@ -4365,10 +4376,11 @@ class RunScheduleRequest(_message.Message):
         from_ms: _builtins.int = ...,
         until_ms: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
+        again: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "from_ms", b"from_ms", "name", b"name", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "dry_run", b"dry_run", "from_ms", b"from_ms", "name", b"name", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4398,9 +4410,12 @@ class RunScheduleResponse(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     DUE_MS_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
     outcome: Global___RunScheduleResponse.Outcome.ValueType
     invocation_id: _builtins.str
     """The id of the run, or of the run that it waits for."""
+    left_out: _builtins.int
+    """The number of due times that have had a run. If that is all of them, there is no outcome."""
     @_builtins.property
     def due_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The due times for which runs start, in sequence unless overlap is allowed."""
@@ -4411,10 +4426,11 @@ class RunScheduleResponse(_message.Message):
         outcome: Global___RunScheduleResponse.Outcome.ValueType = ...,
         invocation_id: _builtins.str = ...,
         due_ms: _abc.Iterable[_builtins.int] | None = ...,
+        left_out: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_ms", b"due_ms", "invocation_id", b"invocation_id", "outcome", b"outcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_ms", b"due_ms", "invocation_id", b"invocation_id", "left_out", b"left_out", "outcome", b"outcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

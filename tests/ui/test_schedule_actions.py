@@ -47,6 +47,13 @@ def test_a_schedule_is_created_edited_run_backfilled_paused_and_deleted(node, pa
     wait_for_text(dialog, "Requested runs for 2 due times")
     press(dialog, "Close")
     page.get_by_label("Failed runs").locator("tbody tr").nth(2).wait_for()
+    dialog = open_dialog(page, "Backfill…", **{"from": "2021-01-01", "until": "2022-06-30"})
+    press(dialog, "Preview")
+    wait_for_text(dialog, "has had a run")
+    dialog.get_by_label("Also repeat").check()
+    confirm(dialog, "Backfill")
+    wait_for_text(dialog, "Requested runs for 2 due times")
+    press(dialog, "Close")
 
     for label, paused in ("Pause", True), ("Resume", False):
         press(page, label)

@@ -17,6 +17,7 @@ from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.schedule import Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
+from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.recurrence import BadRecurrence
 
 REPORTED_MS = 3_600_000
@@ -143,11 +144,20 @@ def _reports_of(row: Schedule) -> Iterator[tuple[tuple[Condition, str, str], Rep
     if row.last_failure:
         yield (Condition.FAILED, *handler), Report(name, row.last_failure)
     if row.skipped_at_ms > row.modified_ms:
-        reason = f"the previous run was still active; {row.skipped:,} skipped in total"
-        yield (Condition.SKIPPED, *handler), Report(name, reason, _expires_ms(row, row.skipped_at_ms))
+        yield (Condition.SKIPPED, *handler), Report(name, _why_skipped(row), _expires_ms(row, row.skipped_at_ms))
     if row.gap and row.missed_at_ms > row.modified_ms:
         reason = f"the runs due from {format_due_time(row.gap[0])} to {format_due_time(row.gap[1])} were not caught up"
         yield (Condition.MISSED, *handler), Report(name, reason, _expires_ms(row, row.missed_at_ms))
+
+
+def _why_skipped(row: Schedule) -> str:
+    reason = "the previous run was still active"
+    if row.skipped_period:
+        first_ms, last_ms = row.skipped_period
+        if row.running and row.newest_due_ms < first_ms:
+            reason = f"{encode_invocation_id(row.running_id)} has not ended"
+        reason += f", so nothing ran from {format_due_time(first_ms)} to {format_due_time(last_ms)}"
+    return f"{reason}; {row.skipped:,} skipped in total"
 
 
 def _expires_ms(row: Schedule, noticed_ms: int) -> int:

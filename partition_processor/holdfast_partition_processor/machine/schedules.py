@@ -1,7 +1,7 @@
 """Starts the runs of schedules, and applies their overlap policy. `model.schedule` has a diagram.
 
 A run is an ordinary invocation. Its id is derived from the schedule's name and the due time, so the same run can't
-start twice.
+start twice while it is retained. Beyond that, `covered_times` keeps a backfill from repeating it.
 
 A *backfill* is an operator's request to run past due times. A *catch-up* runs the due times that were missed.
 
@@ -26,13 +26,16 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
 from holdfast_partition_processor.model.ids import invocation_id_of
-from holdfast_partition_processor.model.release import DUE_TIMES_FORMAT, SCHEDULE_TIMES_FORMAT
+from holdfast_partition_processor.model.periods import includes, with_fewer_gaps, with_period, without_period
+from holdfast_partition_processor.model.release import COVERED_TIMES_FORMAT, DUE_TIMES_FORMAT, SCHEDULE_TIMES_FORMAT
 from holdfast_partition_processor.model.schedule import (
     DUE,
+    GAPS_MAX,
     LATE_MS,
     RUN_ENDED,
     WAITING_MAX,
     Schedule,
+    covered_times,
     delay_of,
     format_due_time,
 )
@@ -107,6 +110,7 @@ def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> Non
     row = _load(context, command.id)
     if row is None or row.version != command.version or not row.wake_ms or row.wake_ms != command.woke_ms:
         return
+    row = _cover(row, (command.gap[1] if command.gap else row.done_ms) + 1, command.done_ms)
     row = replace(
         _set_timer(context, _discount_delay(context, row), command.wake_ms),
         done_ms=max(row.done_ms, command.done_ms), next_ms=command.next_ms, call=command.call or row.call,
@@ -140,6 +144,10 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
             row = replace(row, backlog_last_ms=command.due[-1], skipped_at_ms=0, missed_at_ms=0)
         elif row.started > before.started:
             row = replace(row, running_since_ms=0)  # A manual run is not late.
+    if command.due:
+        row = _cover(row, command.due[0], command.due[-1])
+        if row.skipped_period and all(includes(covered_times(row), end_ms) for end_ms in row.skipped_period):
+            row = replace(row, skipped_period=None)
     _save(context, row)
     if row.started > before.started:
         context.reply(command.request, Outcome.DONE, encode_invocation_id(row.last_id))
@@ -197,7 +205,7 @@ def _handle_due_times(context: ApplyContext, row: Schedule, command: c.ScheduleF
             row = _handle_due_time(context, row, due_ms, queued=True, waiting_max=DEFERRED_MAX)
             continue
         if overlap is c.Overlap.CANCEL and row.running and not row.takes_over and not _has_backlog(row):
-            row = _skip(context, replace(row, waiting=()), len(row.waiting))  # The newest run replaces deferred ones.
+            row = _skip(context, replace(row, waiting=()), *row.waiting)  # The newest run replaces deferred ones.
         row = _handle_due_time(context, row, due_ms, queued=False)
     if command.queued and row.spec.missed is c.Missed.ALL:
         row = replace(row, backlog_last_ms=command.due[-1])
@@ -220,9 +228,10 @@ def _skip_overlapped(context: ApplyContext, row: Schedule) -> Schedule:
     """Skip the deferred runs that the active run would have overlapped even if it had started at its due time."""
     if row.spec.overlap is not c.Overlap.SKIP or not row.running or not row.running_since_ms or _has_backlog(row):
         return row
-    covered_ms = row.last_due_ms + context.now_ms - row.running_since_ms
-    kept = tuple(due_ms for due_ms in row.waiting if not row.last_due_ms < due_ms < covered_ms)
-    return _skip(context, replace(row, waiting=kept), len(row.waiting) - len(kept))
+    ends_ms = row.last_due_ms + context.now_ms - row.running_since_ms
+    overlapped = [due_ms for due_ms in row.waiting if row.last_due_ms < due_ms < ends_ms]
+    kept = tuple(due_ms for due_ms in row.waiting if not row.last_due_ms < due_ms < ends_ms)
+    return _skip(context, replace(row, waiting=kept), *overlapped)
 
 
 def _has_backlog(row: Schedule) -> bool:
@@ -231,13 +240,28 @@ def _has_backlog(row: Schedule) -> bool:
     return last_ms != 0 and (last_ms in row.waiting or (row.running != 0 and last_ms == row.last_due_ms))
 
 
-def _skip(context: ApplyContext, row: Schedule, count: int = 1) -> Schedule:
-    """Return the row with ``count`` more skipped runs."""
-    if not count:
+def _skip(context: ApplyContext, row: Schedule, *due: int) -> Schedule:
+    """Record that the runs for these due times were skipped."""
+    at_ms = context.now_ms if context.format >= SCHEDULE_TIMES_FORMAT else 0
+    for due_ms in due:
+        row = replace(_uncover(row, due_ms), skipped=row.skipped + 1, skipped_at_ms=at_ms)
+    return row
+
+
+def _cover(row: Schedule, first_ms: int, last_ms: int) -> Schedule:
+    return row if row.covered is None else replace(row, covered=with_period(row.covered, first_ms, last_ms))
+
+
+def _uncover(row: Schedule, due_ms: int) -> Schedule:
+    """Leave a skipped due time to a backfill. The gap begins at the run before it, so skips in a row make one gap."""
+    if row.covered is None:
         return row
-    return replace(
-        row, skipped=row.skipped + count, skipped_at_ms=context.now_ms if context.format >= SCHEDULE_TIMES_FORMAT else 0
-    )
+    previous_ms = max([row.newest_due_ms, *(each for each in row.waiting if each <= due_ms)])
+    if previous_ms == due_ms:  # A backfill came before the timer.
+        return row
+    first_ms = row.skipped_period[0] if row.skipped_period and previous_ms < row.skipped_period[0] else due_ms
+    covered = without_period(row.covered, min(previous_ms + 1, due_ms), due_ms)
+    return replace(row, covered=covered, skipped_period=(min(first_ms, due_ms), due_ms))
 
 
 def _handle_due_time(
@@ -249,12 +273,13 @@ def _handle_due_time(
         return _start_run(context, row, due_ms)
     if overlap is c.Overlap.CANCEL and not queued:
         if row.takes_over:
-            return _skip(context, replace(row, waiting=(due_ms, *row.waiting[1:])))
+            replaced_ms = row.waiting[0] if row.waiting else due_ms  # A change of policy may have emptied the queue.
+            return _skip(context, replace(row, waiting=(due_ms, *row.waiting[1:])), replaced_ms)
         context.send(c.Cancel(row.running_id))
         return replace(row, waiting=(due_ms, *row.waiting), takes_over=True)
     if (queued or overlap is c.Overlap.QUEUE) and len(row.waiting) < waiting_max:
         return replace(row, waiting=(*row.waiting, due_ms))
-    return _skip(context, row)
+    return _skip(context, row, due_ms)
 
 
 def _start_next_queued(context: ApplyContext, row: Schedule) -> Schedule:
@@ -289,6 +314,8 @@ def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
         )
     )
     changes: dict[str, Any] = {"started": row.started + 1, "last_due_ms": due_ms, "last_id": invocation_id}
+    if row.covered is not None:
+        changes["newest_due_ms"] = max(row.newest_due_ms, due_ms)
     if spec.overlap is not c.Overlap.PARALLEL:
         changes |= {"running": number, "running_id": invocation_id}
         if context.format >= SCHEDULE_TIMES_FORMAT:
@@ -297,10 +324,16 @@ def _start_run(context: ApplyContext, row: Schedule, due_ms: int) -> Schedule:
 
 
 def _load(context: ApplyContext, schedule_id: bytes) -> Schedule | None:
-    return context.storage.get(t.SCHEDULES, b"", schedule_id)
+    """Return a schedule's row. Its ``covered`` is None only while the format does not allow recording it."""
+    row = context.storage.get(t.SCHEDULES, b"", schedule_id)
+    if row is not None and row.covered is None and context.format >= COVERED_TIMES_FORMAT:
+        return replace(row, covered=covered_times(row), newest_due_ms=row.done_ms)
+    return row
 
 
 def _save(context: ApplyContext, row: Schedule) -> None:
+    if row.covered:
+        row = replace(row, covered=with_fewer_gaps(row.covered, GAPS_MAX))
     context.actions.append(ScheduleChanged(_load(context, row.id), row))
     context.storage.put(t.SCHEDULES, b"", row.id, row)
 

@@ -147,6 +147,8 @@ WORKFLOW_MESSAGES_FORMAT = 4
 """Introduced updates, and signals that start a run or tell their sender whether they were delivered."""
 GATHERINGS_FORMAT = 4
 """Introduced debounce, batches and ``cancel_running``."""
+COVERED_TIMES_FORMAT = 4
+"""From this format on, a schedule records which due times have had a run."""
 NAMESPACES_FORMAT = 4
 """Introduced namespaces."""
 

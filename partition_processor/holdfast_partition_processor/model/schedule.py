@@ -25,6 +25,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from holdfast_partition_processor.model.command import ResolvedCall, ScheduleSpec
+from holdfast_partition_processor.model.periods import Periods, with_period, without_period
 from holdfast_proto.recurrence import Recurrence
 
 RUN_ENDED = 0
@@ -36,6 +37,9 @@ LATE_MS = 60_000
 """A run that is at most this late does not count as missed. This covers a fail-over, or many runs due at once."""
 WAITING_MAX = 1_000
 """Maximum number of queued runs of one schedule. A longer queue is a mistake, or would never be worked off."""
+GAPS_MAX = 64
+"""Maximum number of gaps in `Schedule.covered`, because each run rewrites the row. A gap that is forgotten counts as
+covered, so that a backfill errs toward running too little, which it reports."""
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):
@@ -70,6 +74,22 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     backlog_last_ms: int = 0  # The due time of the last run of the latest backfill or catch-up.
     skipped_at_ms: int = 0  # When a run was last skipped.
     missed_at_ms: int = 0  # When `gap` was recorded.
+    # The remaining fields are set only by entries of format 4 or later.
+    covered: Periods | None = None  # Read it with `covered_times`.
+    newest_due_ms: int = 0  # No run has started for a later due time. Unlike `last_due_ms`, it never decreases.
+    skipped_period: tuple[int, int] | None = None  # The latest due times that were skipped in a row, until a backfill.
+
+
+def covered_times(row: Schedule) -> Periods:
+    """Return the periods in which each due time has a run that has started or is queued.
+
+    A backfill leaves these out. The runs' ids can't tell, because invocations are purged after their retention.
+    Earlier formats kept no record, so there every time that may have had a regular run counts as covered.
+    """
+    if row.covered is not None:
+        return row.covered
+    lifetime = with_period((), row.created_ms + 1, row.done_ms) if row.started else ()
+    return without_period(lifetime, *row.gap) if row.gap else lifetime
 
 
 _LAST_MS = 253_402_300_799_999

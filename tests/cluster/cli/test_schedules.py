@@ -61,6 +61,9 @@ def test_backfill_runs_past_due_times(real: RealNode, key: str) -> None:
     assert preview["due"] == [f"2026-11-0{day}T06:00:00Z" for day in range(2, 7)]
     assert real.json("schedules", "backfill", key, *period)["due"] == preview["due"]
     eventually(lambda: real.json("schedules", "describe", key)["started"] == 5, "one after the other")
+    repeated = real.cli("schedules", "backfill", key, *period)
+    assert (repeated.code, repeated.out, "left out 5 of 5" in repeated.err) == (0, "", True), repeated
+    assert real.json("schedules", "backfill", key, *period, "--again", "--dry-run")["due"] == preview["due"]
     assert "was not due" in real.cli("schedules", "backfill", key, "--from", "2026-11-07", "--until", "2026-11-08").err
     today = datetime.now(UTC).date()  # A period may end on a day that is not over yet.
     period = ("--from", str(today - timedelta(days=7)), "--until", str(today))

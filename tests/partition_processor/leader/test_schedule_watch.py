@@ -8,7 +8,9 @@ from holdfast_partition_processor.leader.schedule_watch import REPORTED_MS, Cond
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.counts import PartitionCounts
-from tests.partition_processor.machine.test_schedule_backlogs import ID, PERIOD, Partition
+from holdfast_partition_processor.model.schedule import format_due_time
+from holdfast_proto.identifiers import encode_invocation_id
+from tests.partition_processor.machine.test_schedule_backlogs import ID, PERIOD, START, Partition
 
 
 class Watched(Partition):
@@ -47,6 +49,9 @@ def test_skipped_runs_are_reported_until_the_schedule_is_paused_or_deleted() -> 
     partition = Watched(10**9)
     partition.run_until(3.5)
     assert (partition.conditions(), partition.counted("skipped")) == ({Condition.SKIPPED}, 2)
+    [(*_, report)] = partition.watch.summary(partition.now_ms)
+    assert encode_invocation_id(partition.row.running_id) in report.reason
+    assert " to ".join(format_due_time(START + each * PERIOD) for each in (2, 3)) in report.reason
     partition.apply(c.PauseSchedule(ID, True))
     assert partition.conditions() == set()
     partition.apply(c.PauseSchedule(ID, False))

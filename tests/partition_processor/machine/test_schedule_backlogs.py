@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -13,7 +15,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.schedule import RUN_ENDED
+from holdfast_partition_processor.model.periods import includes
+from holdfast_partition_processor.model.schedule import GAPS_MAX, RUN_ENDED, covered_times
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 
 PERIOD = 10_000
@@ -56,11 +59,15 @@ class Partition:
     def backfill(self, periods) -> None:
         self.apply(c.RunSchedule(ID, tuple(START + number * PERIOD for number in periods)))
 
+    def uncovered(self, periods) -> list[int]:
+        return [each for each in periods if not includes(covered_times(self.row), START + each * PERIOD)]
+
     def run_until(self, periods: float) -> None:
         until_ms = START + int(periods * PERIOD)
-        while (at_ms := min(self.row.wake_ms, self._ends_ms if self.row.running else until_ms + 1)) <= until_ms:
+        never = until_ms + 1
+        while (at_ms := min(self.row.wake_ms or never, self._ends_ms if self.row.running else never)) <= until_ms:
             self.now_ms = max(self.now_ms, at_ms)
-            if self.row.wake_ms <= self.now_ms:  # After an outage, timers fire before a run can end.
+            if 0 < self.row.wake_ms <= self.now_ms:  # After an outage, timers fire before a run can end.
                 self.apply(self._calendar.plan(self.row.wake_ms, ID))
             else:
                 sink = c.ResponseSink(ID, self.row.running, RUN_ENDED, self.row.incarnation)
@@ -157,3 +164,46 @@ def test_a_run_whose_workflow_key_is_taken_names_the_other_schedule() -> None:
     partition.apply(c.RunSchedule(schedule_id("other"), (START + PERIOD,)))
     partition.run_until(1.5)
     assert "schedule 'other' already used the workflow key" in partition.row.last_failure
+
+
+@pytest.mark.parametrize("overlap", SEQUENTIAL)
+@pytest.mark.parametrize("missed", list(c.Missed))
+def test_exactly_the_due_times_with_a_started_or_queued_run_are_covered(overlap: c.Overlap, missed: c.Missed) -> None:
+    for seed in range(10):
+        rng, now = Random(seed), 0.5
+        partition = Partition(1_000, overlap=overlap, missed=missed)
+        for _ in range(25):
+            partition._duration_ms = rng.choice([1_000, 1_000, 15_000, 45_000])
+            partition.run_until(now := now + rng.randrange(1, 6))
+            if rng.random() < 0.2:
+                partition.stop(now, now := now + rng.choice([1, 2, 9]))
+            if rng.random() < 0.3:
+                partition.apply(c.PauseSchedule(ID, rng.random() < 0.3))
+            first = rng.randrange(-5, int(now))
+            if rng.random() < 0.3 and (due := partition.uncovered(range(first, min(first + 4, int(now) + 1)))):
+                partition.backfill(due)
+            with_run = {*partition.ran, *((each - START) // PERIOD for each in partition.row.waiting)}
+            times = range(-5, int(now) + 2)
+            assert partition.uncovered(times) == [each for each in times if each not in with_run], seed
+
+
+def test_a_long_gap_outlasts_many_short_ones() -> None:
+    partition = Partition(100 * PERIOD + 5_000)
+    partition.run_until(1.5)
+    partition._duration_ms = 15_000
+    partition.run_until(102.5 + 4 * GAPS_MAX)
+    assert len(partition.row.covered) == GAPS_MAX + 1
+    assert partition.uncovered(range(1, 110)) == list(range(2, 102))
+    assert partition.uncovered(partition.ran) == []
+
+
+def test_the_runs_of_an_earlier_format_stay_covered() -> None:
+    partition = Partition(1_000, format=3)
+    partition.stop(2.5, 10.5)
+    partition.run_until(11.5)
+    partition._duration_ms = 10**9
+    partition.run_until(12.5)
+    assert partition.uncovered(range(13)) == [0, 3, 4]
+    partition._format = c.FORMAT_VERSION
+    partition.run_until(14.5)
+    assert partition.uncovered(range(15)) == [0, 3, 4, 13, 14]

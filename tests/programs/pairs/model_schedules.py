@@ -37,7 +37,10 @@ def _check(history: History, schedule: s.Schedule) -> Iterator[tuple[str, str]]:
             if later.started < earlier.ended - INSTANT:
                 yield "schedule.no_overlap", f"a run started at {later.started:g}, before the last one ended"
     for due in sorted(backfilled - runs.keys()):
-        yield "schedule.backfills", f"no run for {due}"
+        # A backfill leaves out a regular run that is queued, which ``cancel`` may still replace by the next one.
+        was_latest = due > 0 and any(due <= time < due + schedule.every for time, _ in history.done(s.Backfill))
+        if not (was_latest and schedule.overlap == "cancel"):
+            yield "schedule.backfills", f"no run for {due}"
     regular = {due: run for due, run in runs.items() if due not in backfilled or due > 0}
     for due in schedule.due:
         if due not in backfilled:

@@ -28,10 +28,13 @@ DryRun = Annotated[bool, Query("Only report when it would run.")]
 
 
 class Period(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, rename={"from_": "from"}):
-    """A period in the past, as dates or times in ISO 8601. Without ``until`` it ends now."""
+    """A period in the past, as dates or times in ISO 8601. Without ``until`` it ends now.
+
+    ``again`` includes the due times that have had a run."""
 
     from_: str
     until: str | None = None
+    again: bool = False
 
 
 class ScheduleList(TypedDict):
@@ -123,12 +126,12 @@ async def run_schedule(request: RestRequest, name: str) -> Reply[ScheduleRunDocu
 async def backfill_schedule(
     request: RestRequest, name: str, body: Period, dry_run: DryRun = False
 ) -> Reply[ScheduleRunDocument]:
-    """Start one run for each due time of a past period."""
+    """Start one run for each due time of a past period that has had none."""
     zone = (await request.execute(Admin.GetSchedule, pb.GetScheduleRequest(name=name))).schedule.time_zone
     try:
         from_ms = moment_ms("from", body.from_, zone)
         until_ms = period_end_ms("until", body.until, zone) if body.until else 0
     except BadSchedule as error:
         raise InvalidRequest(str(error)) from None
-    message = pb.RunScheduleRequest(name=name, from_ms=from_ms, until_ms=until_ms, dry_run=dry_run)
+    message = pb.RunScheduleRequest(name=name, from_ms=from_ms, until_ms=until_ms, again=body.again, dry_run=dry_run)
     return Reply(run_document(await request.execute(Admin.RunSchedule, message)), 200 if dry_run else 202)

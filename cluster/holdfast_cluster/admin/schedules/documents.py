@@ -78,16 +78,19 @@ class ScheduleDocument(TypedDict):
     waiting: list[str | None]
     missed_from: str | None
     missed_until: str | None
+    skipped_from: str | None
+    skipped_until: str | None
     problem: str | None
     warning: str | None
 
 
 class ScheduleRunDocument(TypedDict):
-    """The result of a manual run or of a backfill."""
+    """The result of a manual run or of a backfill. left_out counts the due times that have had a run before."""
 
     outcome: str | None
     invocation_id: str | None
     due: list[str | None]
+    left_out: int
 
 
 def schedule_of(schedule: NewSchedule) -> ep.Schedule:
@@ -183,6 +186,8 @@ def schedule_document(state: pb.ScheduleState) -> ScheduleDocument:
         "waiting": [time_text(due) for due in state.waiting_ms],
         "missed_from": time_text(state.missed_from_ms),
         "missed_until": time_text(state.missed_until_ms),
+        "skipped_from": time_text(state.skipped_from_ms),
+        "skipped_until": time_text(state.skipped_until_ms),
         "problem": state.problem or None,
         "warning": state.warning or None,
     }
@@ -193,6 +198,7 @@ def run_document(response: pb.RunScheduleResponse) -> ScheduleRunDocument:
         "outcome": enum_name(pb.RunScheduleResponse.Outcome.DESCRIPTOR, response.outcome) if response.outcome else None,
         "invocation_id": response.invocation_id or None,
         "due": [time_text(due) for due in response.due_ms],
+        "left_out": response.left_out,
     }
 
 

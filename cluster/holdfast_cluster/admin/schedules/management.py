@@ -7,6 +7,7 @@ is declared in a service's code can be viewed, paused and run here, but changed 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from itertools import islice
 
@@ -38,7 +39,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, recurrence_of
+from holdfast_partition_processor.model.periods import includes
+from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, covered_times, recurrence_of
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
@@ -61,6 +63,8 @@ class ScheduleAdmin:
         self._processors = processors
         self._count = count
         self._catalog = catalog
+        self._backfilling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """By partition. A backfill must see the due times that the one before it has covered."""
 
     def partition_of(self, name: str) -> int:
         return partition_of_id(schedule_id(name), self._count)
@@ -119,13 +123,25 @@ class ScheduleAdmin:
         return self.get(name, DUE_TIMES_DEFAULT)
 
     async def run(self, request: pb.RunScheduleRequest) -> pb.RunScheduleResponse:
-        """Start one run now, or one for each due time of a past period. Raises AdminError."""
+        """Start one run now, or one for each due time of a past period that has had none. Raises AdminError."""
         row = self._row(request.name)
-        due: tuple[int, ...] = ()
-        if request.from_ms or request.until_ms:
-            now_ms = self._partition(request.name).clock_ms()
-            # There may be many due times.
-            due = await asyncio.to_thread(_due_times, row, request.from_ms, request.until_ms, now_ms)
+        if not (request.from_ms or request.until_ms):
+            return await self._start(request, row, ())
+        now_ms = self._partition(request.name).clock_ms()
+        times = await asyncio.to_thread(
+            _due_times, row, request.from_ms, request.until_ms, now_ms
+        )  # There may be many.
+        async with self._backfilling[self.partition_of(request.name)]:
+            covered = () if request.again else covered_times(self._row(request.name))
+            due = tuple(each for each in times if not includes(covered, each))
+            response = await self._start(request, row, due) if due else pb.RunScheduleResponse()
+        response.left_out = len(times) - len(due)
+        return response
+
+    async def _start(
+        self, request: pb.RunScheduleRequest, row: Schedule, due: tuple[int, ...]
+    ) -> pb.RunScheduleResponse:
+        """Start or queue the runs for ``due``, or without any, one for the present time. Raises AdminError."""
         if request.dry_run:
             return pb.RunScheduleResponse(due_ms=due)
         call = self._resolve_call(row.spec)
@@ -249,6 +265,8 @@ def schedule_state(row: Schedule, next: int) -> pb.ScheduleState:
         waiting_ms=row.waiting,
         missed_from_ms=row.gap[0] if row.gap else 0,
         missed_until_ms=row.gap[1] if row.gap else 0,
+        skipped_from_ms=row.skipped_period[0] if row.skipped_period else 0,
+        skipped_until_ms=row.skipped_period[1] if row.skipped_period else 0,
         problem=problem,
         warning=misleading(recurrence_of(row.spec)) or "",
     )

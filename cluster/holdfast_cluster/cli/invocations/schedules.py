@@ -159,6 +159,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
     schedule, document = state.schedule, schedule_document(state)
     missed_age = document["missed_age"]
     missed = f"{_format_time(state, state.missed_from_ms)} to {_format_time(state, state.missed_until_ms)}"
+    skipped = f"{_format_time(state, state.skipped_from_ms)} to {_format_time(state, state.skipped_until_ms)}"
     print_fields(
         [
             ("schedule", schedule.name),
@@ -180,6 +181,7 @@ def describe(name: str, address: str, as_json: bool) -> None:
             ("last failure", state.last_failure),
             ("running", state.running_invocation_id),
             ("waiting", f"{len(state.waiting_ms):,}" if state.waiting_ms else ""),
+            ("last skipped", advice(f"{skipped}; see `holdfast schedules backfill`") if state.skipped_from_ms else ""),
             ("not caught up", advice(f"{missed}; see `holdfast schedules backfill`") if state.missed_from_ms else ""),
         ]
     )
@@ -283,11 +285,12 @@ def run_now(name: str, address: str, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--from", "start", metavar="TIME", required=True, help="2026-12-01, or 2026-12-01T07:00.")
 @click.option("--until", "end", metavar="TIME", help="Inclusive.  [default: now]")
+@click.option("--again", is_flag=True, help="Also repeat the runs that have happened, except those still retained.")
 @dry_run_option
 @client_options
-def backfill(name: str, start: str, end: str | None, address: str, as_json: bool) -> None:
+def backfill(name: str, start: str, end: str | None, again: bool, address: str, as_json: bool) -> None:
     """Start a run for each time that a schedule was due in a period: sequentially, unless it allows overlapping runs.
-    Runs that already happened and are still retained are not repeated.
+    Times that have had a run are left out, even if it failed.
 
     \b
     Example:
@@ -302,7 +305,7 @@ def backfill(name: str, start: str, end: str | None, address: str, as_json: bool
         first, last = moment_ms("--from", start, zone), period_end_ms("--until", end, zone) if end else 0
     except BadSchedule as error:
         raise CommandFailed(str(error), USAGE) from None
-    request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, dry_run=is_dry_run())
+    request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, again=again, dry_run=is_dry_run())
     _run_schedule(request, address, as_json)
     if state.paused:
         click.echo(f"{name} is paused; queued runs start when it is resumed", err=True)
@@ -366,11 +369,14 @@ def _run_schedule(request: admin_pb2.RunScheduleRequest, address: str, as_json: 
         return
     for due in response.due_ms:
         click.echo(time_text(due))
+    if response.left_out:
+        total = response.left_out + len(response.due_ms)
+        click.echo(f"left out {response.left_out:,} of {total:,} due times as already run; see --again", err=True)
     if request.dry_run:
         click.echo(f"{len(response.due_ms):,} runs would start", err=True)
     elif response.outcome == admin_pb2.RunScheduleResponse.WAITS:
         click.echo(f"queued until {response.invocation_id} has ended", err=True)
-    else:
+    elif response.outcome == admin_pb2.RunScheduleResponse.STARTED:
         click.echo(response.invocation_id, err=bool(response.due_ms))
 
 

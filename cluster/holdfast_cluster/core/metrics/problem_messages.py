@@ -128,7 +128,10 @@ def remedy(trouble: pb.Trouble) -> str:
         case pb.Trouble.SCHEDULE_FAILED:
             return f"`holdfast schedules describe {_schedule(trouble)}` shows the run; fix the cause, then run it again"
         case pb.Trouble.SCHEDULE_SKIPPED:
-            return f"`holdfast schedules describe {_schedule(trouble)}` shows the active run; overlap=queue skips none"
+            return (
+                f"resume or cancel a run that is stuck; `holdfast schedules backfill {_schedule(trouble)} --from TIME` "
+                "runs the skipped times; overlap=queue skips none"
+            )
         case pb.Trouble.SCHEDULE_MISSED:
             return f"`holdfast schedules backfill {_schedule(trouble)} --from TIME --until TIME` runs them"
         case pb.Trouble.DEADLOCK:

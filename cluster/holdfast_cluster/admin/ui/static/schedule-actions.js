@@ -60,28 +60,32 @@ export function editSchedule(schedule) {
 	});
 }
 
-export function backfillSchedule({ name, time_zone, overlap, missed_from, missed_until }) {
-	let due;
+export function backfillSchedule({ name, time_zone, overlap, missed_from, missed_until, skipped_from, skipped_until }) {
+	let period;
 	return formDialog({
 		title: `Backfill ${name}`,
-		explanation: `Starts a run for each time that the schedule was due in a period, ${overlap === "parallel" ? "in parallel" : "one after another"}.`,
+		explanation: `Starts a run for each time that the schedule was due in a period and had none, ${overlap === "parallel" ? "in parallel" : "one after another"}.`,
 		fields: [
-			{ name: "from", label: "From", hint: `2030-01-31 or 2030-01-31T08:00, in ${time_zone ?? "UTC"}`, required: true, value: missed_from },
-			{ name: "until", label: "Until", hint: "inclusive; empty for now", value: missed_until }
+			{ name: "from", label: "From", hint: `2030-01-31 or 2030-01-31T08:00, in ${time_zone ?? "UTC"}`, required: true, value: skipped_from ?? missed_from },
+			{ name: "until", label: "Until", hint: "inclusive; empty for now", value: skipped_until ?? missed_until },
+			{ name: "again", label: "Also repeat the runs that have happened, except those still retained", type: "checkbox" }
 		],
-		async preview({ from, until }) {
-			({ due } = await api.backfillSchedule(name, { from, until: until.trim() || null }, true));
+		async preview({ from, until, again }) {
+			const { due, left_out } = await api.backfillSchedule(name, { from, until: until.trim() || null, again }, true);
+			if (!due.length) throw new InputError("Every due time in this period has had a run.");
+			period = { from: due[0], until: due.at(-1), again };
 			return previewList([
 				["Due times", String(due.length)],
+				left_out > 0 && ["Left out as already run", String(left_out)],
 				["First", moment(due[0])],
 				["Last", moment(due.at(-1))]
 			]);
 		},
 		confirm: "Backfill",
-		command: () => commandLine("schedules", "backfill", name, "--from", due[0], "--until", due.at(-1)),
-		submit: () => api.backfillSchedule(name, { from: due[0], until: due.at(-1) }, false),
+		command: () => commandLine("schedules", "backfill", name, "--from", period.from, "--until", period.until, ...(period.again ? ["--again"] : [])),
+		submit: () => api.backfillSchedule(name, period, false),
 		result: answer => [
-			h("p", `Requested runs for ${count(answer.due.length, "due time")}. Runs that have happened and are still retained are not repeated.`),
+			h("p", `Requested runs for ${count(answer.due.length, "due time")}.`),
 			answer.invocation_id && h("p", toInvocation(answer.invocation_id, answer.outcome === "waits" ? "They wait for the active run." : "View the run that has started."))
 		]
 	});

@@ -42,6 +42,8 @@ export default function schedule({ parts: [name], load, go }) {
 					[one.problem, one.warning].map(text => text && warning(text))
 				),
 			one.missed_from && part("Missed runs", warning(`The runs due from ${moment(one.missed_from)} to ${moment(one.missed_until)} were missed. Backfill starts them.`)),
+			one.skipped_from &&
+				part("Skipped runs", warning(`The runs due from ${moment(one.skipped_from)} to ${moment(one.skipped_until)} overlapped an earlier one. Backfill starts them.`)),
 			h(
 				"div.pair",
 				part(

@@ -198,7 +198,7 @@ class StepOptions(TypedDict, total=False):
     timeout: Duration | None
     """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
-    discarded.
+    discarded. The retry waits for that thread, for ten times the timeout, but at least 5 s and at most 5 minutes.
     """
     limit: Limit | str | None
     """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""

@@ -948,8 +948,8 @@ class Attempt:
     def report_giving_up(self, step: Step, error: BaseException) -> None:
         self._failure_reports.report_giving_up(step, error)
 
-    def is_last_execution(self, step: Step) -> bool:
-        return self._failure_reports.uses_up_attempts(step, ep.FAIL)
+    def uses_up_attempts(self, step: Step, policy: int, failures: int) -> bool:
+        return self._failure_reports.uses_up_attempts(step, policy, failures)
 
     def _fail_unexpectedly(self, error: Exception) -> None:
         """Report an unexpected exception to the node, which would otherwise wait for this attempt in vain."""

@@ -29,7 +29,7 @@ class FailureReports(msgspec.Struct, frozen=True):
         message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause")
         where = definition.path if step is None else f"step {step.name} of {definition.path}"
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
-        if step is not None and self.uses_up_attempts(step, ep.KILL):
+        if step is not None and self.uses_up_attempts(step, ep.KILL, step.failures):
             self.report_giving_up(step, error)
         else:
             self._environment.failures.report(where, f"{what} ({invocation.id})", error, describe_next_action(message))
@@ -50,9 +50,9 @@ class FailureReports(msgspec.Struct, frozen=True):
         if reported == ep.KILL or (not reported and definition.on_max_attempts == "kill"):  # Older nodes report none.
             self._environment.failures.warn_of_killed_saga(definition.path)
 
-    def uses_up_attempts(self, step: Step, policy: int) -> bool:
-        """Return whether the handler has this ``on_max_attempts``, and the step's failures have reached its limit."""
+    def uses_up_attempts(self, step: Step, policy: int, failures: int) -> bool:
+        """Return whether the handler has this ``on_max_attempts``, and so many failures of the step reach its limit."""
         opening = self._opening
         if opening is None or opening.on_max_attempts != policy or (step.retry is not None and step.retry.ends):
             return False
-        return step.failures >= opening.max_attempts
+        return failures >= opening.max_attempts

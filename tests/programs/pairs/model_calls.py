@@ -194,7 +194,11 @@ def _retries(history: History, name: str, call: s.ScriptedCall, invocation: Invo
     Resuming an invocation retries it at once, and starts its count again."""
     is_cancelled = any(attempt.saw_cancellation for attempt in invocation.attempts)
     for earlier, later in pairwise(sorted(invocation.executions, key=lambda each: each.index)):
-        if earlier.index != later.index or earlier.work.times_out or is_cancelled:
+        if earlier.index != later.index or is_cancelled:
+            continue
+        if later.start < earlier.end and not history.is_disturbed(earlier.start, later.start):
+            yield "step.one_at_a_time", f"it ran at {earlier} and also at {later}"
+        if earlier.work.times_out:
             continue
         is_lost = history.is_disturbed(earlier.end, earlier.end)
         if earlier.outcome == "succeeded" and not history.is_disturbed(earlier.start, earlier.end):

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, StepLimit, TerminalError, needs
+from holdfast._handler.steps import retry_rules
 from holdfast._handler.steps.attempt_steps import AttemptSteps
 from holdfast._handler.steps.step import Step, StepPolicy
 from tests.sdk.driver import MakeDriver
@@ -46,7 +47,10 @@ async def test_timed_out_async_step_is_cancelled_and_retried(make_driver: MakeDr
     assert error.message == "TimeoutError: step 'hangs' took longer than 0.02 s"
 
 
-async def test_timed_out_plain_step_is_abandoned_and_retried(make_driver: MakeDriver) -> None:
+async def test_timed_out_plain_step_is_abandoned_and_retried(
+    make_driver: MakeDriver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.01)
     began, proceed = threading.Semaphore(0), threading.Event()  # A thread that starts after the timeout does nothing.
 
     def hangs() -> None:
@@ -177,7 +181,7 @@ def test_limit_accepts_a_numeric_name_and_a_fractional_count() -> None:
 def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     """Otherwise its compensation could wait forever for that permit."""
     owner, executor = Mock(node_retries_steps=False), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
-    executor.is_draining = owner.is_last_execution.return_value = False
+    executor.is_draining = owner.uses_up_attempts.return_value = False
     executor.detached.owners = {}
     steps = AttemptSteps(owner, executor, Mock(), 1_000)
 

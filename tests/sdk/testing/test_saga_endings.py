@@ -15,6 +15,7 @@ from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, sa
 from holdfast._handler import context
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.rules import FUTURE_RULES, TASK_RULES
+from holdfast._handler.steps import retry_rules
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast.testing import Engine, HandlerFailed
 from tests.waiting import eventually
@@ -73,6 +74,7 @@ async def test_undo_waits_for_the_thread_of_a_timed_out_step(
         await wait(*args)
 
     monkeypatch.setattr(AbandonedThreads, "wait", answer_meanwhile)
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.01)
     async with Engine([shop], **options) as engine:
         with pytest.raises(TerminalError) as failed:
             await engine.call(times_out, option, attempts)
@@ -81,7 +83,7 @@ async def test_undo_waits_for_the_thread_of_a_timed_out_step(
 
 
 async def test_a_thread_that_never_ends_is_named_and_the_undo_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "THREADS_WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(context, "THREAD_WAIT_SECONDS_MAX", 0.01)
     async with Engine([shop]) as engine:
         with pytest.raises(TerminalError, match=r"could not be undone: .* its thread has not ended"):
             await engine.call(times_out, "timeout", 1)

@@ -22,7 +22,9 @@ from holdfast import (
     aws_lambda,
     last_progress,
     record_progress,
+    step_cancelled,
 )
+from holdfast._handler.steps import retry_rules
 from holdfast._http.attempt_request import AttemptRequest
 from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
@@ -38,7 +40,7 @@ QUICK = {"initial_interval": 0.01}
 shop = Service("shop", retry=RetryPolicy(**QUICK))
 effects: list[object] = []
 is_stuck = threading.Event()
-"""Set when an export has recorded its progress, and will not end by itself."""
+"""Set when a step has recorded its progress or timed out, and will not end by itself."""
 
 
 def mail() -> None:
@@ -87,6 +89,19 @@ def export_in_thread() -> None:
 @shop.handler
 async def export(ctx: Context, in_thread: bool) -> None:
     await ctx.run(export_in_thread if in_thread else export_async)
+
+
+def hang_once() -> None:
+    effects.append("began")
+    if len(effects) == 1:
+        eventually(step_cancelled, "the step has timed out")
+        is_stuck.set()
+        eventually(lambda: len(effects) != 1, "the retry has begun")
+
+
+@shop.handler
+async def fetch(ctx: Context) -> None:
+    await ctx.step(timeout=0.1)(hang_once)
 
 
 @shop.handler
@@ -194,8 +209,8 @@ def test_a_step_that_runs_at_most_once_still_runs_after_its_request_was_throttle
     assert (node.done("call", "shop/pay"), effects, outcomes) == ('"paid"', ["mail"], [])
 
 
-@pytest.mark.parametrize("in_thread", ["false", "true"])
-def test_progress_survives_the_functions_time_limit(node, platform, in_thread, monkeypatch):
+@pytest.fixture
+def short_time_limit(platform, monkeypatch):
     def cut_off_when_stuck(request, margin_seconds, cut_off=AttemptRequest._cut_off_steps):
         """Hold back the time limit while a step is merely slow."""
         if is_stuck.is_set():
@@ -206,8 +221,18 @@ def test_progress_survives_the_functions_time_limit(node, platform, in_thread, m
 
     monkeypatch.setattr(AttemptRequest, "_cut_off_steps", cut_off_when_stuck)
     platform.remaining_ms = 1_000
+
+
+@pytest.mark.parametrize("in_thread", ["false", "true"])
+def test_progress_survives_the_functions_time_limit(node, short_time_limit, in_thread):
     node.done("call", "shop/export", in_thread)
     assert effects == [0, 1, 2]
+
+
+def test_the_functions_time_limit_ends_the_wait_for_a_timed_out_thread(node, short_time_limit, monkeypatch, caplog):
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MIN", 300)
+    node.done("call", "shop/fetch")
+    assert "is retried although its thread still runs" in caplog.text
 
 
 def test_a_journal_above_lambdas_limit_pauses_at_once(node):

@@ -1,9 +1,7 @@
 """Step threads that still run although nothing waits for their result.
 
-A node keeps their permits under cluster-wide limits until this process reports their end.
-
-A thread can't be stopped when its step times out or is cancelled, so it must still count against the step's concurrency
-limit; a *permit* is one place under that limit.
+A thread can't be stopped when its step times out or is cancelled, so it may still act. A node keeps its permits under
+cluster-wide limits until this process reports its end, and the step's retry and its saga's undos wait for it.
 """
 
 from __future__ import annotations
@@ -12,6 +10,9 @@ import asyncio
 from collections.abc import Callable, Container
 
 from holdfast._handler.threads import Job
+
+THREAD_WAIT_SECONDS_MAX = 300.0
+"""The longest that a retry or an undo waits for an abandoned thread, which may never end."""
 
 
 class AbandonedThreads:
@@ -45,6 +46,9 @@ class AbandonedThreads:
     def has_any(self, invocation_id: str, steps: Container[int]) -> bool:
         """Return whether a thread of one of these steps runs. A handler's thread may call this too."""
         return any(step in steps for step in list(self._jobs.get(invocation_id, {}).values()))
+
+    def count(self, invocation_id: str, step: int) -> int:
+        return list(self._jobs.get(invocation_id, {}).values()).count(step)
 
     async def wait(self, invocation_id: str, steps: Container[int]) -> None:
         """Return when no thread of these steps runs."""

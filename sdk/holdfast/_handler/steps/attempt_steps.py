@@ -541,7 +541,7 @@ class AttemptSteps:
 
         A thread can be stopped only when it records progress. Any other is better ended with its process."""
         running = [step for step in self.executing if step.phase is RUNNING]
-        threads = [step.notes for step in running if step.thread_runs]
+        threads = [step.notes for step in running if step.thread_runs and not step.has_timed_out]
         if not running or any(notes is None or notes.progress is None for notes in threads):
             return False
         for notes in filter(None, threads):
@@ -614,6 +614,10 @@ class AttemptSteps:
                 step.invocation.emitted.pop(step.completion_id, None)
             if step.invocation.notes is not None:
                 step.invocation.notes.pop(step.completion_id, None)
+
+    def allows_retry(self, step: Step) -> bool:
+        """A handler that pauses runs the step again when it is resumed."""
+        return not any(self._owner.uses_up_attempts(step, policy, step.failures + 1) for policy in (ep.FAIL, ep.KILL))
 
     def step_finished(self, step: Step, value: Any, error: BaseException | None) -> None:
         """Handle the outcome of an execution.
@@ -714,7 +718,11 @@ class AttemptSteps:
                 failure = TerminalError(f"step {step.name!r} failed with {wire.format_error(error)}")
         if failure is not None:
             self._propose_failure(step, failure, error)
-        elif step.is_last_attempt or self._owner.is_last_execution(step) or not may_retry(step, self._elapsed_ms(step)):
+        elif (
+            step.is_last_attempt
+            or self._owner.uses_up_attempts(step, ep.FAIL, step.failures)
+            or not may_retry(step, self._elapsed_ms(step))
+        ):
             message = f"step {step.name!r} failed {step.failures} times, the last time with {wire.format_error(error)}"
             self._give_up(step, TerminalError(message), error)
         else:

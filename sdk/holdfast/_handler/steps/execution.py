@@ -9,6 +9,11 @@ An ``async def`` runs as a task on the process's event loop and a ``def`` in a t
 Until it is RUNNING, an execution has had no effect, its timeout does not run, and it can be dropped. The thread is
 reserved before the interceptors are entered, so that one which opens a transaction does not hold it in the queue.
 
+An execution that times out can't stop its thread. If a retry will follow, it stays RUNNING until the thread has ended,
+for a limited time, and only then reports its failure. Holding back the retry instead would not do: during a back-off
+the attempt may end, and continue in another process. A late result is dropped, because the interceptors have already
+seen the failure, and may have rolled the work back.
+
 `Execution` serves the steps that need a thread at most, with callbacks alone. `GuardedExecution` serves all others, in
 a task.
 """
@@ -30,10 +35,14 @@ from holdfast._handler.pool import Pool
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.resources import OpenResources, needed_by
+from holdfast._handler.steps.retry_rules import thread_wait_seconds
 from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import CANCELLED, Step, StepDone
 from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
+from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import UsageError
+
+logger = SdkLogger()
 
 THREAD_SCOPE: ContextVar[Callable[[Context], AbstractContextManager[None]]] = ContextVar("holdfast_thread_scope")
 """Creates a context manager that a plain ``def`` step runs in, from the step's context variables. Interceptors run on
@@ -296,7 +305,16 @@ class Execution:
 class GuardedExecution(Execution):
     """The execution of a step with a timeout, an unnamed limit, interceptors or resources."""
 
-    __slots__ = ("_called_at", "_decision", "_is_awaiting_thread", "_progress_at", "_reason", "_timeout", "_timer")
+    __slots__ = (
+        "_called_at",
+        "_decision",
+        "_is_awaiting_thread",
+        "_progress_at",
+        "_reason",
+        "_thread_wait",
+        "_timeout",
+        "_timer",
+    )
 
     def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
         super().__init__(facilities, step, context, done)
@@ -307,6 +325,7 @@ class GuardedExecution(Execution):
         self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
         self._reason = ""  # which of its timeouts has expired
         self._is_awaiting_thread = False
+        self._thread_wait: asyncio.Event | None = None  # after a timeout; setting it ends the wait for the thread
 
     @property
     def timeout_reason(self) -> str:
@@ -317,6 +336,8 @@ class GuardedExecution(Execution):
         return self._timeout.expired()
 
     def expire(self, reason: str) -> None:
+        self._thread_wait = self._thread_wait or asyncio.Event()
+        self._thread_wait.set()
         if self._task is not None and not self._task.done() and not self._timeout.expired():
             if self._timer is not None:
                 self._timer.cancel()
@@ -374,11 +395,35 @@ class GuardedExecution(Execution):
             if step.policy.timeout_seconds is not None:
                 facilities.stalls.expect(self, step.policy.timeout_seconds)
             return await self._within_timeout(proceed)
+        except TimeoutError as error:
+            await self._wait_for_thread(error)
+            raise
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
         finally:
             facilities.stalls.forget(self)
             self._release_thread()
+
+    async def _wait_for_thread(self, error: TimeoutError) -> None:
+        """Keep the retry from running beside the thread that has timed out."""
+        step, facilities, call = self._step, self._facilities, self._call
+        if call is None or call.job.has_ended or self._thread_wait is not None:
+            return
+        if not (seconds := thread_wait_seconds(step, error, facilities.now_ms())):
+            return
+        what = f"step {step.name} of {step.invocation.path} ({step.invocation.id})"
+        has_waited_in_vain = step.failures and facilities.abandoned.count(step.invocation.id, step.completion_id) > 1
+        if not has_waited_in_vain:
+            logger.warning("%s has timed out, and its retry waits up to %.3g s for its thread to end", what, seconds)
+            self._thread_wait = asyncio.Event()
+            call.job.on_end.append(self._thread_wait.set)
+            timer = facilities.loop.call_later(seconds, self._thread_wait.set)
+            try:
+                await self._thread_wait.wait()
+            finally:
+                timer.cancel()
+        if not (call.job.has_ended or step.is_settled):
+            logger.warning("%s is retried although its thread still runs: set timeouts on its blocking calls", what)
 
     async def _reserve_thread(self) -> Job:
         if self._reserved is None:

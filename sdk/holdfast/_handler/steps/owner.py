@@ -7,9 +7,7 @@ from typing import Protocol
 from holdfast._handler.invocation import ActiveAttempt
 from holdfast._handler.steps.detached import AttachedAttempt
 from holdfast._handler.steps.isolation import AttemptTurns
-from holdfast._handler.steps.step import (
-    Step,
-)
+from holdfast._handler.steps.step import Step
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
@@ -69,8 +67,8 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """Log the exception after which a step is not retried any more."""
         ...
 
-    def is_last_execution(self, step: Step) -> bool:
-        """Return whether the step's failures use up the attempts of a handler whose policy is "fail"."""
+    def uses_up_attempts(self, step: Step, policy: int, failures: int) -> bool:
+        """See `FailureReports.uses_up_attempts`."""
         ...
 
     def send_report(self, report: ep.StepReport) -> None: ...

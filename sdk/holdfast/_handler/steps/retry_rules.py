@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from holdfast._handler.steps.abandoned_threads import THREAD_WAIT_SECONDS_MAX
 from holdfast._handler.steps.step import Step
-from holdfast.errors import RetryableError
+from holdfast.errors import RetryableError, TerminalError
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast_proto import endpoint_pb2 as ep
+
+THREAD_WAIT_TIMEOUTS = 10
+"""A thread that outlasts this many further timeouts of its step is taken to hang, rather than to be slow."""
+THREAD_WAIT_SECONDS_MIN = 5.0
+"""Covers a lost packet or a stalled machine, however short the timeout is."""
 
 
 def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
@@ -37,6 +43,24 @@ def is_final(step: Step, error: BaseException) -> bool:
 def may_retry(step: Step, elapsed_ms: int) -> bool:
     """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
+
+
+def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int) -> float:
+    """Return how long an execution that has timed out waits for its thread: 0 if no retry will follow.
+
+    Its failure is not counted yet. Raises UsageError."""
+    policy, retry, elapsed_ms = step.policy, step.retry, step.total_elapsed_ms(now_ms)
+    if policy.at_most_once or step.is_settled or isinstance(error, TerminalError) or is_final(step, error):
+        return 0
+    if retry is not None and retry.exhausted(step.failures + 1, elapsed_ms):
+        return 0
+    if step.holder is not None and not step.holder.allows_retry(step):
+        return 0
+    timeout_seconds = policy.timeout_seconds or policy.heartbeat_seconds or 0
+    seconds = min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
+    if retry is not None and retry.max_duration is not None:  # The other half of the time is for the retries.
+        seconds = min(seconds, (to_ms(retry.max_duration) - elapsed_ms) / 1000 / 2)
+    return seconds
 
 
 def own_delay_ms(step: Step, elapsed_ms: int) -> int | None:

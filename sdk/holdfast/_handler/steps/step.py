@@ -232,6 +232,10 @@ class StepHolder(Protocol):
         """Return whether a step that has its thread and permits may begin now. If not, the holder decides later."""
         ...
 
+    def allows_retry(self, step: Step) -> bool:
+        """Return whether the handler's policy would let a RUNNING step run again after one more failure."""
+        ...
+
     def step_finished(self, step: Step, value: Any, error: BaseException | None) -> None: ...
 
 
@@ -292,6 +296,11 @@ class Step(msgspec.Struct, eq=False):
     def has_begun(self) -> bool:
         """Whether its current execution has called the function."""
         return self.execution is not None and self.execution.has_begun
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether its current execution has timed out. It stays RUNNING while that waits for its thread."""
+        return self.execution is not None and self.execution.has_timed_out
 
     @property
     def thread_runs(self) -> bool:

@@ -27,7 +27,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator
-from functools import partial
+from contextvars import ContextVar
+from functools import cache, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
 
@@ -41,6 +42,7 @@ from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
+from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import decode_none, format_error
 from holdfast.context import Context, Future
 from holdfast.errors import Cancelled, TerminalError, UsageError
@@ -53,14 +55,24 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 
+logger = SdkLogger()
+
+_OPEN_SAGAS: ContextVar[tuple[Saga, ...]] = ContextVar("holdfast_open_sagas", default=())
+"""The sagas around the current code, innermost first. A task may outlive those in which it began."""
+_NESTING_ADVICE = "Write saga(ctx, undo_with_outer=True) to undo it too, or False if this is intended"
 _STEP_MAY_ACT = "a repeated cancellation ended the wait for a running step, which may still act after its undo"
 
 
 class Saga:
     """The context manager that `saga` returns. Use ``async with``, or a plain ``with`` in a ``def`` handler."""
 
-    def __init__(self, ctx: Context) -> None:
+    def __init__(self, ctx: Context, *, undo_with_outer: bool | None = None) -> None:
+        if undo_with_outer is not None and type(undo_with_outer) is not bool:
+            raise UsageError(f"undo_with_outer must be True or False, got {undo_with_outer!r}, in {caller()}")
         self._ctx = ctx
+        self._undo_with_outer = undo_with_outer
+        self._enclosing: tuple[Saga, ...] = ()
+        self._left_standing: set[str] = set()  # The locations of inner sagas that succeeded without `undo_with_outer`.
         self._registered: list[tuple[str, partial[Future[Any]]]] = []
         self._position = 0  # The number of commands that precede the block.
         self._failures: list[str] = []
@@ -88,6 +100,8 @@ class Saga:
         if invocation is not None and invocation.active_attempt is not None:
             invocation.active_attempt.check_saga_policy()
             self._handler = cast("HandlerContext | None", invocation.active_attempt.context)
+        self._enclosing = _OPEN_SAGAS.get()
+        _OPEN_SAGAS.set((self, *self._enclosing))
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
         self._block = SagaBlock(SAGA_BLOCK.get(), has_undos=bool(self._registered))
@@ -105,12 +119,14 @@ class Saga:
 
         A cancellation may end a wait early, so the same future may come again.
         """
+        _OPEN_SAGAS.set(self._enclosing)
         STARTED_STEPS.set(self._outer_steps)
         SAGA_BLOCK.set(self._block.outer)
         self._hand_steps_outwards()
         self._block.is_leaving = True
         try:
             if error is None:
+                self._succeed()
                 return
             if self._handler is None:
                 if _is_final(error, CURRENT_RULES):
@@ -127,6 +143,12 @@ class Saga:
                 yield from self._stop_calls_and_steps()
             elif self._registered and (steps := self._context.abandon_steps(self._started_steps)) is not None:
                 yield from _until_done(steps)
+            for location in sorted(self._left_standing):
+                self._context.log.warning(
+                    "the saga in %s is not undone, although the saga around it has failed. %s",
+                    location,
+                    _NESTING_ADVICE,
+                )
             yield from self._compensate()
         finally:
             self._block.is_open = False
@@ -145,6 +167,20 @@ class Saga:
                 raise journal.cancellation() from error
         if cancels and not is_final:  # This makes the error final, since no retry could continue the undone block.
             causes_of(error)[-1].__cause__ = journal.cancellation()
+
+    def _succeed(self) -> None:
+        """Drop the undos, or pass them outwards. That is not the default, because the outer block may have its own undo
+        for the same work, which would then be undone twice."""
+        undos, self._registered = self._registered, []
+        outer = next((each for each in self._enclosing if each._block.is_open), None)
+        if outer is None or not undos:
+            return
+        if self._undo_with_outer:
+            outer._registered += undos
+            outer._block.has_undos = True
+        elif self._undo_with_outer is None:
+            outer._left_standing.add(location := caller())
+            _warn_of_nesting(location)
 
     def _hand_steps_outwards(self) -> None:
         if self._outer_steps is not None:
@@ -302,9 +338,19 @@ class Saga:
                 self._interruption = cancelled
 
 
-def saga(ctx: Context) -> Saga:
-    """Return a context manager that undoes its block's steps if the block fails; see `holdfast.compensation`."""
-    return Saga(ctx)
+def saga(ctx: Context, *, undo_with_outer: bool | None = None) -> Saga:
+    """Return a context manager that undoes its block's steps if the block fails; see `holdfast.compensation`.
+
+    With ``undo_with_outer=True``, a block that succeeds inside another saga passes its undos to that one. Otherwise it
+    is final, and the app logs a warning unless you pass False.
+    """
+    return Saga(ctx, undo_with_outer=undo_with_outer)
+
+
+@cache
+def _warn_of_nesting(location: str) -> None:
+    """Warn once for each location, and before anything fails, so that the first test shows it."""
+    logger.warning("the saga in %s will not be undone if the saga around it fails. %s", location, _NESTING_ADVICE)
 
 
 def _count_down(count: int, future: DurableFuture[None]) -> Callable[[object], None]:

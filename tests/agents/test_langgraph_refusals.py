@@ -3,7 +3,11 @@
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
+from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import BaseTool
 from langchain_openai import ChatOpenAI
+from langgraph.func import entrypoint, task
+from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
 from openai import AsyncOpenAI
 
@@ -61,6 +65,55 @@ async def test_a_tool_whose_code_has_changed_is_not_run_after_a_refusal(server):
     assert not server.paid
     await run_across_change(server, before, after, [500], lambda _: True)
     assert server.paid == [500]
+
+
+def with_threshold(limits, paid, is_async):
+    def pay(cents: int) -> str:
+        """Pay."""
+        if cents > limits[-1] and not interrupt(cents):
+            return "declined"
+        paid.append(cents)
+        return "paid"
+
+    async def pay_async(cents: int) -> str:
+        """Pay."""
+        return pay(cents)
+
+    pay_async.__name__ = "pay"
+    return pay_async if is_async else pay
+
+
+@pytest.mark.parametrize("kind", ["def", "async def", "class"])
+async def test_a_tool_that_skips_its_refused_interrupt_does_not_pay(server, kind):
+    limits = [100]
+    pay = with_threshold(limits, server.paid, is_async=kind == "async def")
+
+    class Pay(BaseTool):
+        def _run(self, cents: int) -> str:
+            return pay(cents)
+
+    agent = durable(create_agent(server.chat, [Pay(name="pay", description="Pay.") if kind == "class" else pay]))
+    assert "declined" in (await run_across_change(server, agent, agent, [500], lambda _: False)).result
+    done = await run_across_change(server, agent, agent, [500], lambda _: limits.append(999) or False)
+    assert ("was not run" in done.result, server.paid) == (True, [])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("kind", ["node", "runnable", "task"])
+async def test_a_node_that_skips_its_refused_interrupt_does_not_pay(kind, is_async):
+    limits, paid = [100], []
+    pay = with_threshold(limits, paid, is_async)
+
+    @entrypoint()
+    async def flow(cents):
+        return await task(pay)(cents)
+
+    graph = StateGraph(object).add_node("pay", RunnableLambda(pay) if kind == "runnable" else pay)
+    agent = durable(flow if kind == "task" else graph.add_edge(START, "pay").compile())
+    assert (await complete(lambda: agent.ainvoke(500), [False])).result == "declined"
+    with pytest.raises(TerminalError, match="no longer asks"):
+        await complete(lambda: agent.ainvoke(500), lambda _: limits.append(999) or False)
+    assert not paid
 
 
 @pytest.mark.parametrize("mode", ["per_call", "batched"])

@@ -33,6 +33,7 @@ from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._data import copy_data
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
+from holdfast.agents.langgraph._execution import guard_function
 from holdfast.agents.langgraph._interrupts import Answers
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import OPAQUE, run_of
@@ -159,7 +160,7 @@ class Entrypoint:
             raise UsageError(f"the task {name} {problem}")
 
         async def execute(given: tuple[Any, Any], _: RunnableConfig) -> Any:
-            call = partial(function, *given[0], **given[1])
+            call = partial(guard_function(function), *given[0], **given[1])
             result = call() if iscoroutinefunction(function) else await asyncio.to_thread(call)
             return await result if asyncio.iscoroutine(result) else result
 

@@ -3,7 +3,8 @@
 The function gets a config of its own, through which nothing reaches the handler. What it writes, streams or changes is
 collected in an outcome, which is the step's result. The outcome is a dict with these keys, each omitted if empty:
 
-* ``result``, or ``command`` for the parent graph, or ``interrupts``, or an ``invalid`` answer's id and problem;
+* ``result``, or ``command`` for the parent graph, or ``interrupts`` with their ``route``, or an ``invalid`` answer's id
+  and problem;
 * with the last two, ``nested``: the checkpoints of nested graphs, and ``code``: the function's fingerprint;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
@@ -26,7 +27,7 @@ from typing import Any, cast
 
 from langchain_core.exceptions import ModelError, OutputParserException
 from langchain_core.messages import ToolMessage
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.config import get_config
 from langgraph.errors import GraphInterrupt, GraphRecursionError, InvalidUpdateError, ParentCommand, is_invalid_resume
@@ -45,12 +46,14 @@ from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpo
 from holdfast.agents.langgraph._interrupts import REFUSED_CODE, Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
 from holdfast.agents.langgraph._options import NodePolicy
+from holdfast.agents.langgraph._refusals import InterruptSkipped, RefusalGuard, route_of
 
 Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
 """What a step executes: a function of the input and the config."""
 
 _START_TASK = "__holdfast_start_task"
 _TOOL_GUARD: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_tool_guard", default=None)
+_REFUSAL_GUARD: ContextVar[RefusalGuard | None] = ContextVar("holdfast_refusal_guard", default=None)
 
 
 class _Stopped(BaseException):
@@ -118,25 +121,23 @@ class Work:
             edits.undo()
 
     async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
-        call = self.tool_call
         if self.asking_code not in ("", self.code) and self.answers.has_unread_refusal():
             # Changed code may no longer ask, and would then do what was refused.
-            if call is None:
-                message = f"the request of {self.name} was refused, and its code has changed since it asked"
-                raise TerminalError(message, code=REFUSED_CODE)
-            text = "The call was not run, because its request for approval was refused."
-            return {"result": ToolMessage(text, tool_call_id=call.id, name=self.name, status="error", id=self.task_id)}
+            return self._refused("its code has changed since it asked")
+        _REFUSAL_GUARD.set(RefusalGuard(self.answers.refused_routes) if self.answers.refused_routes() else None)
         _TOOL_GUARD.set(partial(self._check_execution, itertools.count()))
         try:
             result = await self.function(state, config)
         except _Stopped as stopped:
             raise stopped.args[0] from None
+        except InterruptSkipped:
+            return self._refused("it was stopped because it no longer asks")
         except ParentCommand as bubble:
             return {"command": bubble.args[0]}
         except GraphInterrupt as bubble:
             if not bubble.args[0]:
                 raise breakpoints_refused(f"a graph that {self.name} calls", UsageError) from None
-            return {"interrupts": list(bubble.args[0])}
+            return {"interrupts": list(bubble.args[0]), "route": route_of(bubble)}
         except Exception as error:
             if is_invalid_resume(error):
                 return {"invalid": [self.answers.invalid_answer(), str(error)]}
@@ -147,6 +148,13 @@ class Work:
             raise self._objection_ignored()
         name_result(result)
         return {"result": result}
+
+    def _refused(self, reason: str) -> dict[str, Any]:
+        """Return the outcome of a tool that can't be given its refusal. For a node, raise TerminalError."""
+        if (call := self.tool_call) is None:
+            raise TerminalError(f"the request of {self.name} was refused, and {reason}", code=REFUSED_CODE)
+        text = "The call was not run, because its request for approval was refused."
+        return {"result": ToolMessage(text, tool_call_id=call.id, name=self.name, status="error", id=self.task_id)}
 
     def _check_execution(self, executions: Iterator[int]) -> None:
         if next(executions) and self.tool_call is not None and self.tool_call.is_at_most_once:
@@ -226,10 +234,23 @@ async def _run_task(_: bool, config: RunnableConfig) -> Any:
 _task_graph = cast("Any", entrypoint()(_run_task))
 
 
-def guard_tool() -> None:
-    """Call this before middleware executes a tool. It ends the step if the tool must not run."""
+def guard_tool(tool: Any) -> Any:
+    """Return the tool that middleware may execute in place of ``tool``. End the step if it must not run."""
     if (guard := _TOOL_GUARD.get()) is not None:
         guard()
+    return guard_runnable(tool)
+
+
+def guard_runnable(runnable: Runnable[Any, Any]) -> Runnable[Any, Any]:
+    """In a step: return a runnable that can't skip a refused ``interrupt``."""
+    guard = _REFUSAL_GUARD.get()
+    return runnable if guard is None else private.with_functions(runnable, guard.wrap)
+
+
+def guard_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `guard_runnable`, for the function of a task."""
+    guard = _REFUSAL_GUARD.get()
+    return function if guard is None else guard.wrap(function)
 
 
 def breakpoints_refused(graph: str, kind: type[Exception]) -> Exception:

@@ -24,7 +24,7 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context
 from holdfast.agents.langgraph._entrypoint import Entrypoint
-from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_tool
+from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable, guard_tool
 from holdfast.agents.langgraph._fingerprint import fingerprint
 from holdfast.agents.langgraph._messages import name_input, name_updates
 from holdfast.agents.langgraph._options import NodePolicy
@@ -118,7 +118,13 @@ class GraphBuilder:
         if self.nodes is not None:
             self.nodes.add(name)
         code = fingerprint(runnable)
-        return lambda value, config: run_of(config).node(name, runnable.ainvoke, value, config, policy, is_router, code)
+
+        def execute(value: Any, config: RunnableConfig) -> Awaitable[Any]:
+            return guard_runnable(runnable).ainvoke(value, config)
+
+        return lambda value, config: run_of(config).node(
+            name, execute, value, config, policy=policy, is_router=is_router, code=code
+        )
 
 
 def _subgraph(graph: Graph) -> Function:

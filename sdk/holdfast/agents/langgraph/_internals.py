@@ -16,10 +16,14 @@ import copy
 import itertools
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
+from inspect import isasyncgenfunction, isgeneratorfunction
 from types import SimpleNamespace
 from typing import Any, cast
 
-from langchain_core.runnables import Runnable
+from langchain_core.runnables import Runnable, RunnableLambda
+from langchain_core.runnables.config import run_in_executor
+from langchain_core.tools import BaseTool
 from langgraph._internal import _constants
 from langgraph._internal._config import recast_checkpoint_ns
 from langgraph._internal._runnable import RunnableCallable
@@ -67,6 +71,7 @@ def check_names() -> None:
     require_use(ToolNode._arun_one, "_execute_tool_async", "_execute_tool_sync")
     require_use(ToolNode.__init__, "_wrap_tool_call", "_awrap_tool_call")
     require_use(RunnableCallable.__init__, "func", "afunc", "kwargs")
+    require_attributes(BaseTool, "_run", "_arun")
     require_attributes(BranchSpec, "path", "_replace", "run")
     require_use(BranchSpec.run, "RunnableCallable", "_aroute")
     require_attributes(ChannelWriteTupleEntry, "mapper", "_replace")
@@ -129,14 +134,30 @@ def asked_question() -> Any:
     return frame.f_locals.get("value")
 
 
-def with_tool_guard(node: ToolNode, guard: Callable[[], None]) -> ToolNode:
-    """Return a copy of the node that calls ``guard`` whenever its middleware is about to execute a tool."""
+def with_functions(runnable: Runnable[Any, Any], wrap: Callable[[Any], Any]) -> Runnable[Any, Any]:
+    """Return a copy of a tool, or of a runnable that was made from a function, with its functions wrapped.
+
+    Each wrapper runs in the same thread or task as its function. Any other runnable is returned as it is."""
+    if not isinstance(runnable, BaseTool | RunnableCallable | RunnableLambda):
+        return runnable
+    twin = copy.copy(runnable)
+    for name in ("_run", "_arun") if isinstance(runnable, BaseTool) else ("func", "afunc"):
+        function: Any = getattr(twin, name, None)
+        if isinstance(function, partial) and function.func is run_in_executor:
+            vars(twin)[name] = partial(run_in_executor, None, wrap(function.args[1]))
+        elif function is not None and not (isgeneratorfunction(function) or isasyncgenfunction(function)):
+            vars(twin)[name] = wrap(function)
+    return twin
+
+
+def with_tool_guard(node: ToolNode, guard: Callable[[Any], Any]) -> ToolNode:
+    """Return a copy of the node that executes ``guard(tool)`` whenever its middleware is about to execute a tool."""
     twin = cast("Any", copy.copy(node))
 
     def guarded(execute: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            guard()
-            return execute(*args, **kwargs)
+        def call(request: Any, *args: Any, **kwargs: Any) -> Any:
+            tool = guard(request.tool)
+            return execute(request if tool is request.tool else request.override(tool=tool), *args, **kwargs)
 
         return call
 

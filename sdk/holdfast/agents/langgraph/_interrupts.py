@@ -20,6 +20,7 @@ from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
 from holdfast.agents.langgraph._internals import SCRATCHPAD, asked_question, interrupt_id
+from holdfast.agents.langgraph._refusals import Route
 
 REFUSED_CODE = 403
 REQUESTS_MAX = 3
@@ -38,6 +39,7 @@ class Answers:
         self._call = call
         self._name = name
         self._questions: dict[str, Any] = {}  # by the id of the interrupt
+        self._routes: dict[str, Route] = {}
         self._asked: Counter[str] = Counter()
         self._values: dict[str, Any] = {}
         self._given: dict[str, tuple[list[Any], int]] = {}  # the accepted answers of the asking task, and their number
@@ -65,9 +67,16 @@ class Answers:
 
     def unread_objections(self) -> list[Any]:
         """Return the questions of the step itself whose refusal or edit it has not asked for again."""
+        return [self._questions[key] for key in self._unread_objection_ids()]
+
+    def _unread_objection_ids(self) -> list[str]:
         own = [interrupt_id(STEP_NAMESPACE, number) for number in range(len(self._values))]
         unread = [key for key in own if key in self._values and key not in self._given]
-        return [self._questions[key] for key in unread if _is_objection(self._values[key])]
+        return [key for key in unread if _is_objection(self._values[key])]
+
+    def refused_routes(self) -> list[Route]:
+        """Return the routes of the `unread_objections`, as far as they are known."""
+        return [route for key in self._unread_objection_ids() if (route := self._routes.get(key))]
 
     def has_unread_refusal(self) -> bool:
         """Return whether one of the `unread_objections` is meant for the user's code."""
@@ -81,7 +90,7 @@ class Answers:
         """Return the id of the interrupt that has not accepted its answer, among any that run in parallel."""
         return next(key for key, (accepted, count) in reversed(self._given.items()) if len(accepted) == count)
 
-    async def ask(self, interrupts: Iterable[Interrupt]) -> None:
+    async def ask(self, interrupts: Iterable[Interrupt], route: Route | None = None) -> None:
         """Wait for the answers to interrupts, which are all pending at the same time."""
         questions = {each.id: _json(each.value) for each in interrupts}
         self._asked.update(questions.keys())
@@ -92,6 +101,7 @@ class Answers:
                 code=FRAMEWORK_ERROR_CODE,
             )
         self._questions |= questions
+        self._routes |= dict.fromkeys(questions, route or [])
         self._given.clear()
         self._values |= zip(questions, await asyncio.gather(*map(self._answer, questions.values())), strict=True)
 

@@ -174,7 +174,7 @@ class GraphRun:
                     configurable[private.RUNTIME].stream_writer(item)
                 work.nested, work.asking_code = outcome.get("nested", b""), outcome.get("code", "")
                 if "interrupts" in outcome:
-                    await work.answers.ask(outcome["interrupts"])
+                    await work.answers.ask(outcome["interrupts"], outcome.get("route"))
                 elif "invalid" in outcome:
                     await work.answers.ask_again(*outcome["invalid"])
                 else:

@@ -147,7 +147,7 @@ class AgentSteps:
             set_step_details(tool=tool)
             return await call()
 
-        return await self._as_tool(tool, tool, identity, run, raises)
+        return await self._as_tool(tool, tool=tool, identity=identity, run=run, raises=raises)
 
     async def callback(self, name: str, identity: str, call: Call, option: str, *, raises: Raises = ()) -> bytes | None:
         """Run a function that earlier releases ran in the handler as a step, with the options of the tool ``option``.
@@ -167,7 +167,7 @@ class AgentSteps:
                     return b""
                 raise
 
-        if content := await self._as_tool(name, option, identity, run, raises):
+        if content := await self._as_tool(name, tool=option, identity=identity, run=run, raises=raises):
             return content
         self.ctx.log.warning(
             "%s uses the context or a durable agent, so it starts again as handler code, which each replay repeats: "

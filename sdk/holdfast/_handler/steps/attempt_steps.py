@@ -1,8 +1,6 @@
 """The running steps of one attempt: starting or adopting them, proposing their results, and retrying them.
 
-To *propose* a result is to send it to the node, which records it under the step's *completion id* before the handler
-receives it. A *detached* step has outlived an earlier attempt in this process, and this attempt may *adopt* it instead
-of running it again.
+To *propose* a result is to send it to the node, which records it before the handler receives it.
 """
 
 from __future__ import annotations
@@ -420,9 +418,7 @@ class AttemptSteps:
         if self._executor.now_ms() - step.queued_ms <= UNINFORMED_WAIT_MS_MAX:
             return False
         self.has_postponed = True
-        step.await_start()
-        assert step.execution is not None, "it is in AWAITING_START"
-        step.execution.refuse_start(NotBegun())
+        _refuse_start(step, NotBegun())
         return True
 
     def _has_turn(self, step: Step) -> bool:
@@ -431,9 +427,7 @@ class AttemptSteps:
         if turns is None:
             return True
         if (failure := turns.exhaustion(step, self._executor.now_ms())) is not None:
-            step.await_start()
-            assert step.execution is not None, "it is in AWAITING_START"
-            step.execution.refuse_start(failure)
+            _refuse_start(step, failure)
             return False
         is_only_step = self._detached.invocations == len(self.executing) == 1
         return turns.may_begin(step, partial(self._begin_turn, step), is_only_step)
@@ -785,7 +779,7 @@ class AttemptSteps:
             failures=step.failures,
             elapsed_ms=self._elapsed_ms(step),
             error=step.error,
-            others_run=len(self.executing) > len(self._backing_off),
+            others_run=not self.is_idle,
         )
         if step.retry is not None and step.retry.max_attempts is not None:
             self._require_barrier()
@@ -848,6 +842,12 @@ class AttemptSteps:
 
     def _elapsed_ms(self, step: Step) -> int:
         return step.total_elapsed_ms(self._executor.now_ms())
+
+
+def _refuse_start(step: Step, error: BaseException) -> None:
+    step.await_start()
+    assert step.execution is not None, "it is in AWAITING_START"
+    step.execution.refuse_start(error)
 
 
 def _is_adoptable(step: Step) -> bool:

@@ -145,7 +145,7 @@ class DeclaredExceptions:
                 values[name] = wire.read_value(serdes[name], b64decode(content), what)
             else:
                 omitted[name] = "its type is no longer declared"
-        return _build(declared[0].kind, terminal, record.text, values, omitted)
+        return _build(declared[0].kind, terminal, text=record.text, values=values, omitted=omitted)
 
     def _find(self, module: str, name: str) -> ExceptionType | None:
         """Return the declared class with this name. The module only breaks ties, so that a class may move."""
@@ -189,7 +189,7 @@ def rebuild_terminal_error(failure: pb.Failure) -> Exception:
         if len(named) > 1:  # The module only breaks ties, so that a class may move.
             named = [kind for kind in named if kind.__module__ == module] or named
         if named and (kind := _common_subclass(named[-NAMESAKES_MAX:])) is not None:
-            return _build(kind, terminal, record.text, record.plain, record.omitted)
+            return _build(kind, terminal, text=record.text, values=record.plain, omitted=record.omitted)
     return terminal
 
 

@@ -1,5 +1,4 @@
-"""The permits that the steps of one attempt hold or wait for. A *permit* is the node's permission to run a step under a
-cluster-wide limit."""
+"""The cluster-wide permits that the steps of one attempt hold or wait for."""
 
 from __future__ import annotations
 

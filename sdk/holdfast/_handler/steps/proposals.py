@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.notes import StepNotes
-from holdfast._handler.steps.step import (
-    Step,
-)
+from holdfast._handler.steps.step import Step
 from holdfast._values import wire
 from holdfast.errors import TerminalError, UsageError
 from holdfast.serde import type_name

@@ -1,8 +1,4 @@
-"""The resources that are open in this process; see `holdfast.resources`.
-
-A *resource* is an object that all steps share, such as a connection pool. A step requests it with a parameter that
-defaults to ``needs(provider)``; the *provider* is the function that opens it.
-"""
+"""The resources that are open in this process; see `holdfast.resources`."""
 
 from __future__ import annotations
 

@@ -108,12 +108,12 @@ def _inspect(function: Any, options: StepOptions) -> StepKind:
     code = getattr(function, "__code__", None)
     is_unwrapped = code is not None and is_async == bool(code.co_flags & inspect.CO_COROUTINE)
     return StepKind(
-        name,
-        serde,
-        value_decoder(serde, f"the result of step {name!r}"),
-        is_async,
-        is_unwrapped and not needs_resources(function),
-        pb.RunCommandMessage(name=name).SerializeToString(),
+        name=name,
+        serde=serde,
+        decode=value_decoder(serde, f"the result of step {name!r}"),
+        is_async=is_async,
+        is_plain=is_unwrapped and not needs_resources(function),
+        name_field=pb.RunCommandMessage(name=name).SerializeToString(),
     )
 
 

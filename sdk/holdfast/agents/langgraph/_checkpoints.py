@@ -81,7 +81,13 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
             tasks = self._writes.get(namespace, {}).get(found, {})
             writes = [(task, channel, value) for task, text in tasks.items() for channel, value in _from_text(text)]
         parent_config = _config(namespace, parent) if parent in stored else None
-        return CheckpointTuple(_config(namespace, found), checkpoint, metadata, parent_config, writes)
+        return CheckpointTuple(
+            config=_config(namespace, found),
+            checkpoint=checkpoint,
+            metadata=metadata,
+            parent_config=parent_config,
+            pending_writes=writes,
+        )
 
     def put(
         self,

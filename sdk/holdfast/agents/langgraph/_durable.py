@@ -84,7 +84,9 @@ class DurableGraph:
         if (ctx := current_context()) is None:
             self._check_nesting()
             return await self.graph.ainvoke(input, config, **kwargs)
-        return await self._invoke(_Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs))
+        return await self._invoke(
+            _Call(self._twin, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
+        )
 
     async def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncGenerator[Any]:
         """Run the graph like `ainvoke`, and yield what LangGraph's ``astream`` yields, also on replay.
@@ -97,7 +99,7 @@ class DurableGraph:
                 async for item in items:
                     yield item
             return
-        call = _Call(self._twin, AgentSteps(ctx, self._options), input, config, kwargs)
+        call = _Call(self._twin, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
         with node_tasks(self._twin, call.config) as inner:
             async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
                 while True:
@@ -138,7 +140,7 @@ class DurableGraph:
         given = [*messages_from_dict(history), question]
         steps = AgentSteps(ctx, self._options, approve)
         config = arguments.pop("config", None)
-        call = _Call(self._twin, steps, {"messages": given}, config, arguments, uses_thread=False)
+        call = _Call(self._twin, steps, input={"messages": given}, config=config, kwargs=arguments, uses_thread=False)
         kept = None if state is None else TurnState(self.graph, state)
         if kept is not None:
             call.config, call.kwargs = kept.configure(call.config, call.kwargs)

@@ -165,7 +165,9 @@ class Entrypoint:
             return await result if asyncio.iscoroutine(result) else result
 
         async def step(*args: Any, **kwargs: Any) -> Any:
-            return await self._run.node(name, execute, (args, kwargs), get_config(), policy, is_router=False)
+            return await self._run.node(
+                name, execute, value=(args, kwargs), config=get_config(), policy=policy, is_router=False
+            )
 
         step.__name__ = name
         schedule = self._outer[private.CALL]  # LangGraph reports the task in the graph's stream.

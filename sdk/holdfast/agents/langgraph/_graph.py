@@ -151,6 +151,8 @@ def _tool_calls(name: str, node: ToolNode, policy: NodePolicy) -> Callable[[Any,
         # The model chooses the name, and an invented one may not be valid for a step.
         step = call["name"] if call["name"] in node.tools_by_name or str(call["name"]).isidentifier() else name
         code = codes.get(call["name"], "")
-        return await run_of(runtime.config).tool(step, call, code, execute, runtime.state, runtime.config, policy)
+        return await run_of(runtime.config).tool(
+            step, call, code=code, function=execute, state=runtime.state, config=runtime.config, policy=policy
+        )
 
     return private.with_tool_calls(private.with_tool_guard(node, guard_tool), run_call).ainvoke

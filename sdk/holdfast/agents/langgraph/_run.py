@@ -68,12 +68,14 @@ class GraphRun:
     ) -> Any:
         """Run a node, router or task as a step. ``code`` is its fingerprint."""
         if self._options.get("nodes", {}).get(name, {}).get("durable") is False:
-            return await self._delegate(name, "", function, value, config)
+            return await self._delegate(name, identity="", function=function, value=value, config=config)
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
         unlimited = {"model_limit": None, "token_limit": None} if is_router or "limit" in own else {}
         steps = self._steps_with(unlimited | {f"model_{option}": each for option, each in own.items()})
         observer = TextEmitter if self.steps.streams and not is_router else UsageReporter
-        work = self._work(name, "", function, value, config, policy, observer)
+        work = self._work(
+            name, identity="", function=function, value=value, config=config, policy=policy, observer=observer
+        )
         work.code = code
         arguments = value if type(value) is tuple else None  # A task's, which the handler computes.
         size = len(str(value)) if steps.counts_tokens else 0
@@ -100,8 +102,10 @@ class GraphRun:
         identity = call_identity(call_id, name, call["args"])
         if is_handler_code(self._options, name):
             async with steps.tool_items(name, call_id, call["args"]):
-                return await self._delegate(name, identity, function, state, config)
-        work = self._work(name, identity, function, state, config, policy, observer=None)
+                return await self._delegate(name, identity=identity, function=function, value=state, config=config)
+        work = self._work(
+            name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
+        )
         work.code = code
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):

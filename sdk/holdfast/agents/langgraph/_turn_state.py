@@ -57,7 +57,9 @@ class TurnState(BaseCheckpointSaver[int]):
         checkpoint["channel_values"] = self._values
         checkpoint["channel_versions"] = dict.fromkeys(self._values, 1)
         address: RunnableConfig = {"configurable": {"checkpoint_ns": "", "checkpoint_id": checkpoint["id"]}}
-        return CheckpointTuple(address, checkpoint, {"step": -2}, None, [])
+        return CheckpointTuple(
+            config=address, checkpoint=checkpoint, metadata={"step": -2}, parent_config=None, pending_writes=[]
+        )
 
     async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Mapping[str, Any]:
         return {channel: {"writes": []} for channel in channels}

@@ -65,7 +65,13 @@ class StepModel(ModelProxy):
         output, used = _output_and_usage(recorded)
         counts = {name: getattr(used, name) for name in _USAGE_FIELDS} if used else {}
         usage = Usage(requests=1, **{name: count for name, count in counts.items() if count is not None})
-        return ModelResponse(output, usage, recorded["id"], recorded["request_id"], recorded["raw_usage"])
+        return ModelResponse(
+            output=output,
+            usage=usage,
+            response_id=recorded["id"],
+            request_id=recorded["request_id"],
+            raw_usage=recorded["raw_usage"],
+        )
 
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[TResponseStreamEvent]:
         for event in _events(_response(await self._step(args, kwargs))):
@@ -96,7 +102,14 @@ class StepModel(ModelProxy):
     async def _get(self, request: dict[str, Any]) -> dict[str, Any]:
         answer = await self._model.get_response(**request)
         name = getattr(self._model, "model", None)
-        return _record(answer.response_id, name, answer.output, answer.usage, answer.request_id, answer.raw_usage)
+        return _record(
+            response_id=answer.response_id,
+            model=name,
+            output=answer.output,
+            usage=answer.usage,
+            request_id=answer.request_id,
+            raw_usage=answer.raw_usage,
+        )
 
     async def _stream(self, request: dict[str, Any], emits_text: bool) -> dict[str, Any]:
         settings: ModelSettings = request["model_settings"]
@@ -118,7 +131,14 @@ class StepModel(ModelProxy):
             raise ConnectionError("the model's stream ended before its response was complete")
         raw_usage = _json(whole.usage) if settings.preserve_raw_usage else None
         request_id = getattr(whole, "_request_id", None)  # Despite its name, it is documented by the openai package.
-        return _record(whole.id, whole.model, whole.output or items, whole.usage, request_id, raw_usage)
+        return _record(
+            response_id=whole.id,
+            model=whole.model,
+            output=whole.output or items,
+            usage=whole.usage,
+            request_id=request_id,
+            raw_usage=raw_usage,
+        )
 
 
 def _record(

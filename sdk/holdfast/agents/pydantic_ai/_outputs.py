@@ -40,10 +40,19 @@ class StepOutput:
         is_named_by_tool = ctx.tool_name in self._backend.steps.options.get("tools", {})
         option = ctx.tool_name if ctx.tool_name and is_named_by_tool else self.name
         given = next(iter(arguments.values()), None)
-        return await _run(self._backend, self.name, option, ctx, given, partial(self._original.call, arguments))
+        return await _run(
+            self._backend, self.name, option=option, ctx=ctx, output=given, call=partial(self._original.call, arguments)
+        )
 
     async def validate(self, output: Any, ctx: RunContext[Any]) -> Any:
-        return await _run(self._backend, self.name, self.name, ctx, output, partial(self._original.validate, output))
+        return await _run(
+            self._backend,
+            self.name,
+            option=self.name,
+            ctx=ctx,
+            output=output,
+            call=partial(self._original.validate, output),
+        )
 
 
 def output_tool_names(output_type: Any) -> Iterator[str]:

@@ -12,6 +12,8 @@
 
     await ctx.run(charge, order)
 
+The function that opens a resource is its *provider*.
+
 A resource is opened when the first step needs it, shared by all steps of the process, and closed when the process
 stops. If it can't be opened, the step fails and is retried. Tests pass a substitute as an argument, or give the engine
 another provider.

@@ -355,7 +355,9 @@ def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Itera
     if undos and (kept := _kept_work(run, cut)):
         yield f"{kept} is kept, and would not be done again if {listed(undos)} has undone that too"
     if standing := aftermath.not_undone:
-        why = "has no undo of its own that shares a ctx.uuid() with it" if undos else "would get new references"
+        why = (
+            "has no undo of its own (one with a ctx.uuid() that it used first)" if undos else "would get new references"
+        )
         yield f"{listed(standing)} {why}, so it is done twice unless it was undone"
 
 

@@ -231,7 +231,8 @@ next:
   2. Start this node with node.name={node.name}, node.cluster={node.cluster}, node.partitions={node.partitions} and \
 log.public_logs={config.log.public_logs}.
      Start any other nodes on empty data directories; they receive the data from this one.
-  3. The cluster is paused. Inspect it, then run `holdfast cluster resume` to start invocations, timers and schedules.
+  3. The cluster is paused. Repeat the cancellations since the restored time: otherwise work that was undone, such as
+     a refunded order, goes on. Then run `holdfast cluster resume` to start invocations, timers and schedules.
 
 after that:
   - Calls that were accepted after the restored time are lost; clients must send them again.

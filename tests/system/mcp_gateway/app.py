@@ -1,5 +1,6 @@
 """The handlers that the gateway's tests call. With the variable MORE, it is a later version with other tools."""
 
+import asyncio
 import os
 import zlib
 from dataclasses import dataclass, field
@@ -87,6 +88,18 @@ async def fail(ctx: Context) -> int:
 def note(ledger: str, line: str) -> None:
     with Path(ledger).open("a") as file:
         print(line, file=file)
+
+
+@shop.handler
+async def pay(ctx: Context, ledger: str) -> str:
+    await ctx.run(note, ledger, ctx.id)
+    await ctx.run(wait_for_file, f"{ledger}.go")
+    return ctx.id
+
+
+async def wait_for_file(path: str) -> None:
+    while not os.path.exists(path):  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(0.02)
 
 
 @shop.handler

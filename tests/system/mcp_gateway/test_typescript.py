@@ -102,7 +102,7 @@ async def test_a_long_call_gets_a_handle_that_another_gateway_can_wait_for_or_ca
         assert "cancelled (error 409)" in text_of(ended)
 
 
-async def test_a_call_continues_when_its_client_times_out(gateways):
+async def test_a_call_continues_when_its_client_times_out_and_answers_its_repetition(gateways):
     async with typescript_client(url=gateways.usual.url) as client, Client(gateways.node.address) as cluster:
         call = asyncio.create_task(client.call("shop-wait", tag="impatient"))
         invocation_id = await tagged(cluster, "impatient")
@@ -113,6 +113,7 @@ async def test_a_call_continues_when_its_client_times_out(gateways):
         await asyncio.to_thread(eventually, lambda: f"{invocation_id} continues" in log.read_text(), "a warning")
         await gateways.end(invocation_id)
         assert await cluster.attach(invocation_id, timeout=SECONDS_MAX) == "shipped"
+        assert (await client.call("shop-wait", tag="impatient"))["structuredContent"] == {"result": "shipped"}
 
 
 async def test_a_call_continues_when_its_connection_closes_during_its_first_step(gateways, tmp_path):

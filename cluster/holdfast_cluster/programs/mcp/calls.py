@@ -17,6 +17,7 @@ from holdfast_cluster.programs.mcp.cancellations import Cancellations
 from holdfast_cluster.programs.mcp.catalog import Catalog
 from holdfast_cluster.programs.mcp.clients import Client, Limits
 from holdfast_cluster.programs.mcp.elicitations import Elicitations
+from holdfast_cluster.programs.mcp.repetitions import TAKEN_OVER, CallRequest, Repetitions, digest_of
 from holdfast_cluster.programs.mcp.requests import Context, describe, protocol_errors
 from holdfast_cluster.programs.mcp.schemas import InvalidInput
 from holdfast_cluster.programs.mcp.tasks import DECLINED, Task, Tasks, UnknownTask, was_cancelled
@@ -44,7 +45,8 @@ class Calls:
         self.catalog = catalog
         self.tasks = tasks
         self.elicitations = Elicitations(tasks)
-        self.cancellations = Cancellations(tasks)
+        self._repetitions = Repetitions()
+        self.cancellations = Cancellations(tasks, self._repetitions)
         self._limits = limits
         self._stopping = stopping
 
@@ -64,26 +66,32 @@ class Calls:
                 if params.name in handles.TOOLS:
                     return await self._wait(client, task, None, deadline, offset, params.input_responses)
                 tool = await self.catalog.tool(caller, params.name)
+            self._repetitions.note_continued(task)
+            request = CallRequest(caller=caller.name, digest=digest_of(params), starting=asyncio.Future())
+            request.starting.set_result(task)
         elif params.name in handles.TOOLS:
             return await self._use_handle(client, caller, params.name, params.arguments or {}, deadline)
         else:
             try:
-                tool, task = await self.start(client, caller, params, deadline)
+                tool, request = await self.start(client, caller, params, deadline)
             except NotStarted as error:
                 return tool_error(str(error))
-            if client.supports_tasks_extension:
-                return created(task)
+            task = request.starting.result()
         try:
-            return await self._wait(client, task, tool, deadline, offset, params.input_responses)
+            with self.cancellations.watching(client.context, request):
+                if client.supports_tasks_extension and params.request_state is None:
+                    return created(task)
+                outcome = await self._wait(client, task, tool, deadline, offset, params.input_responses)
         except asyncio.CancelledError:
-            started = asyncio.get_running_loop().create_future()
-            started.set_result(task)
-            self._abandon(client, started)
+            self._abandon(client, request)
             raise
+        if request.earlier is not None and request.earlier.task == task and isinstance(outcome, mcp.CallToolResult):
+            outcome.content.append(mcp.TextContent(text=TAKEN_OVER))
+        return outcome
 
     async def start(
         self, client: Client, caller: Caller, params: mcp.CallToolRequestParams, deadline: float | None
-    ) -> tuple[Tool, Task]:
+    ) -> tuple[Tool, CallRequest]:
         """Start the call of a handler. Raises NotStarted, and MCPError if the tool is unknown."""
         deadline = _time_to_start(deadline)
         try:
@@ -95,22 +103,35 @@ class Calls:
         if tool is None:
             raise MCPError(mcp.INVALID_PARAMS, f"there is no tool {params.name[:200]!r}")
         try:
-            starting = asyncio.create_task(self.tasks.start(caller, tool, tool.request(params.arguments or {})))
+            request = self._begin(caller, tool, params)
+            starting = request.starting
             timeout = None if deadline is None else deadline - asyncio.get_running_loop().time()
             try:
                 await asyncio.wait([starting], timeout=timeout)
             except asyncio.CancelledError:
-                self._abandon(client, starting)
+                self._abandon(client, request)
                 raise
             if starting.cancel():
                 raise NotStarted("the cluster has not confirmed the call in time" + MAY_HAVE_STARTED)
-            return tool, starting.result()
+            await starting
+            return tool, request
         except InvalidInput as error:
             raise NotStarted(f"invalid arguments: {error}", mcp.INVALID_PARAMS) from None
         except Unavailable as error:
             raise NotStarted(error.message + ("" if error.code == 429 else MAY_HAVE_STARTED)) from None
         except (IngressError, CodecFailed) as error:
             raise NotStarted(describe(error)) from None
+
+    def _begin(self, caller: Caller, tool: Tool, params: mcp.CallToolRequestParams) -> CallRequest:
+        """Begin to start an invocation, or to take over that of an unanswered request. Raises InvalidInput."""
+        message, digest = tool.request(params.arguments or {}), digest_of(params)
+        earlier = self._repetitions.take(caller.name, digest)
+
+        async def start() -> Task:
+            task = None if earlier is None or tool.is_safe_to_repeat else await earlier.take_over()
+            return task or await self.tasks.start(caller, tool, message)
+
+        return CallRequest(caller=caller.name, digest=digest, starting=asyncio.create_task(start()), earlier=earlier)
 
     async def result(self, client: Client, task: Task, form_meta: mcp.RequestParamsMeta) -> mcp.CallToolResult:
         """Wait without a limit for a client that has a session. Raises MCPError, and the errors of `Tasks`."""
@@ -205,9 +226,9 @@ class Calls:
         else:
             await self.tasks.resolve(question, handles.answer_in(arguments, question))
 
-    def _abandon(self, client: Client, starting: asyncio.Future[Task]) -> None:
+    def _abandon(self, client: Client, request: CallRequest) -> None:
         if not self._stopping.is_set():
-            self.cancellations.abandon(client.context, starting)
+            self.cancellations.abandon(client.context, request)
 
 
 def _time_to_start(deadline: float | None) -> float | None:

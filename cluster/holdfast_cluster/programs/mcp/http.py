@@ -32,7 +32,7 @@ from holdfast_cluster.programs.mcp.authorization import Authorizer, ProtectedRes
 from holdfast_cluster.programs.mcp.clients import Limits
 from holdfast_cluster.programs.mcp.gateway import Gateway
 from holdfast_cluster.programs.mcp.node_client import NodeClient
-from holdfast_cluster.programs.mcp.requests import Context, describe
+from holdfast_cluster.programs.mcp.requests import RESPONSE_CLOSED, Context, describe
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto.namespaces import DEFAULT, display_name
 from holdfast_proto.text import format_address
@@ -183,7 +183,11 @@ class _Application:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         handler = await self._route(scope)
-        await handler(scope, receive, send)
+        closed = scope[RESPONSE_CLOSED] = asyncio.get_running_loop().create_future()
+        try:
+            await handler(scope, receive, send)
+        finally:
+            closed.set_result(None)
 
     async def _route(self, scope: Scope) -> ASGIApp:
         if self._gateways.sessions_ended.is_set():

@@ -19,6 +19,8 @@ from holdfast_cluster.programs.mcp.tasks import UnknownTask
 Context = ServerRequestContext[Any, Any]
 Identify = Callable[[Context], Caller]
 """Returns the caller of a request that the transport has admitted."""
+RESPONSE_CLOSED = "holdfast.response_closed"
+"""The key, in a request's ASGI scope, of a future that is done when nothing more can be sent in response."""
 
 
 def describe(error: IngressError | CodecFailed) -> str:

@@ -65,10 +65,11 @@ class SessionTasks:
     async def _create(self, context: Context, params: mcp.CallToolRequestParams) -> Json:
         client = self._calls.client(context)
         try:
-            _, task = await self._calls.start(client, self._identify(context), params, self._calls.deadline(client))
+            _, request = await self._calls.start(client, self._identify(context), params, self._calls.deadline(client))
         except NotStarted as error:  # The response must be a task, so it can't be a tool error.
             raise MCPError(error.code, str(error)) from None
-        return {"task": _task(task, "working", now_ms(), now_ms())}
+        with self._calls.cancellations.watching(context, request):
+            return {"task": _task(request.starting.result(), "working", now_ms(), now_ms())}
 
     async def _get(self, client: Client, task: Task, invocation: admin.Invocation) -> Json:
         questions = await self._tasks.questions.open_questions(invocation)

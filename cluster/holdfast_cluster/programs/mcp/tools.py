@@ -115,6 +115,11 @@ class Tool:
             execution=mcp.ToolExecution(task_support="optional"),
         )
 
+    @property
+    def is_safe_to_repeat(self) -> bool:
+        hints = self.description.annotations
+        return hints is not None and bool(hints.read_only_hint or hints.idempotent_hint)
+
     def describe(self, is_portable: bool) -> mcp.Tool:
         """Return the description, optionally with an output schema that all clients read alike."""
         schema = self.description.output_schema

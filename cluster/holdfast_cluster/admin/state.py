@@ -4,7 +4,7 @@ A response is limited in entries and in bytes, and its page token marks where th
 has the names of their state, but no values. An edit is an ordinary command: it is applied atomically, in order with all
 other changes to the key. A handler that is running at that time continues with the state that it already has.
 
-In the STATE table, the rows of one key form a *group*, with one row for each state name. Lists have separate names
+In the STATE table, the rows of one key form a group, with one row for each state name. Lists have separate names
 and tables: a key's state shows their lengths, and ReadList their items.
 """
 

@@ -5,7 +5,6 @@ A `Reading` is one sample of a metric that `metrics.catalog` declares. Each func
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -35,6 +34,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto.version import VERSION
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.tracing.exporter import Exporter
@@ -167,7 +167,7 @@ def _queues(node: NodeCore) -> Iterator[Reading]:
     """Yield the queues. The latest version of each service is always listed, so that an autoscaler finds its series."""
     services = dict(islice(node.catalog.services.items(), HANDLERS_MAX))
     lengths = {(name, version_of(service.deployment)): 0 for name, service in services.items()}
-    ages, now_ms = dict.fromkeys(lengths, 0.0), time.time() * 1000
+    ages, now_ms = dict.fromkeys(lengths, 0.0), wall_clock_ms()
     for queue in local_queues(node):
         labels = (queue.service if queue.service in services else "other", queue.version)
         lengths[labels] = lengths.get(labels, 0) + queue.length

@@ -1,7 +1,6 @@
 """Derives *findings* from a cluster's status: the notes, warnings and errors that `holdfast cluster status` prints.
 
-Each describes a problem and what is being done about it. A node is *silent* while the controller (the node that plans
-the placement) is not connected to it.
+Each describes a problem and what is being done about it.
 
 A partition's ``going_on`` describes the placement change in progress, if any.
 """

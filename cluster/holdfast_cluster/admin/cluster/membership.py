@@ -1,7 +1,4 @@
-"""Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests.
-
-A *placement* names the nodes that should host a partition, and the one that should lead it.
-"""
+"""Reports and changes the cluster's nodes and the placement of its partitions. Any node can serve these requests."""
 
 from __future__ import annotations
 

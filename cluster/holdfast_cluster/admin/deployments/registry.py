@@ -16,7 +16,6 @@ An invocation is *pinned* to the deployment on which it started.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import Protocol
@@ -82,6 +81,7 @@ from holdfast_proto.endpoint_pb2 import Options
 from holdfast_proto.identifiers import new_deployment_id
 from holdfast_proto.namespaces import DEFAULT, local_name
 from holdfast_proto.quantity import format_duration
+from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import FULL_SHARE, address_of_version, check_version, version_at
 
 DISCOVERY_SECONDS_MAX = 10.0
@@ -111,7 +111,7 @@ class DeploymentAdmin:
         *,
         discover: Discover = discover,
         http: HttpEndpoints | None = None,
-        clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        clock_ms: Callable[[], int] = wall_clock_ms,
         random_id: Callable[[], str] = new_deployment_id,
     ) -> None:
         self._host = host

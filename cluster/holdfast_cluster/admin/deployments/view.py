@@ -1,7 +1,4 @@
-"""Converts deployments and services to the messages of admin.proto.
-
-The *catalog* holds all deployments, and the options that operators have overridden.
-"""
+"""Converts deployments and services to the messages of admin.proto."""
 
 from __future__ import annotations
 

@@ -48,6 +48,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT, HISTORY_START
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.namespaces import namespace_of
 
 logger = logging.getLogger(__name__)
@@ -206,7 +207,7 @@ class ErasureTracker:
         return [each for each in self._stored() if self._phase(each) in phases]
 
     async def _run(self) -> None:
-        seconds = POLL_SECONDS_MIN
+        back_off = BackOff(POLL_SECONDS_MIN, POLL_SECONDS_MAX)
         while self._leads() and self._in_phase(pb.Erasure.ON_NODES, pb.Erasure.IN_BACKUP):
             self._woken.clear()
             before = self._waits_on_nodes
@@ -219,9 +220,10 @@ class ErasureTracker:
                     self._waits_in_backup = await self._check_backup()
                 except Exception as error:  # noqa: BLE001 - as above
                     self._waits_in_backup = _described(error)
-            seconds = min(2 * seconds, POLL_SECONDS_MAX) if self._waits_on_nodes == before else POLL_SECONDS_MIN
+            if self._waits_on_nodes != before:
+                back_off.reset()
             with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(back_off.next_pause()):
                     await self._woken.wait()
 
     async def _scrub_nodes(self) -> list[str]:

@@ -2,8 +2,6 @@
 
 Each message type has a formatter, which is selected by the frame's code. Stored data never causes an error here: an
 unreadable frame is shown as such, and a code from a newer release is shown as a number.
-
-A frame is a *command* that the handler issued, or a *notification* that delivers a command's result or a signal.
 """
 
 from __future__ import annotations

@@ -7,7 +7,6 @@ its handler has emitted.
 from __future__ import annotations
 
 import re
-import time
 from contextlib import suppress
 from typing import Annotated, NotRequired, TypedDict
 
@@ -23,6 +22,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType, is_command
 from holdfast_proto.invocation_filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
+from holdfast_proto.wall_clock import wall_clock_ms
 
 ROUTES = Routes()
 BATCH_MAX = 1_000
@@ -125,9 +125,7 @@ async def count_invocations(request: RestRequest) -> Reply[Rows]:
 def _filter(request: RestRequest, ignored: tuple[str, ...] = ()) -> InvocationFilter:
     """Parse all query parameters except those named in ``ignored``. Raises InvalidRequest."""
     try:
-        return InvocationFilter.parse(
-            [each for each in request.query if each[0] not in ignored], int(time.time() * 1000)
-        )
+        return InvocationFilter.parse([each for each in request.query if each[0] not in ignored], wall_clock_ms())
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
 

@@ -8,7 +8,6 @@ it. A stored Kafka subscription needs no such document: it is expected to be rea
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 
@@ -24,6 +23,7 @@ from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import namespace_of, qualify, split
 from holdfast_proto.text import Unreadable, one_line
+from holdfast_proto.wall_clock import wall_clock_ms
 
 SILENT_MS = 15_000
 """A process that has not reported for this long counts as hung or dead."""
@@ -58,7 +58,7 @@ class SourceRegistry:
         self,
         processors: Mapping[int, PartitionProcessor],
         subscriptions: Callable[[], Iterable[pb.KafkaSubscription]],
-        clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        clock_ms: Callable[[], int] = wall_clock_ms,
     ) -> None:
         self._processors = processors
         self._subscriptions = subscriptions

@@ -44,6 +44,7 @@ from holdfast_cluster.admin.sql.columns import (
 from holdfast_cluster.admin.sql.dialect import runtime
 from holdfast_cluster.admin.sql.dialect.translation import Translation, translate
 from holdfast_cluster.admin.sql.scan.pages import ID_COLUMNS, Filter
+from holdfast_proto.wall_clock import wall_clock_ms
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000
@@ -122,7 +123,7 @@ def run(
     deadline = time.monotonic() + seconds_max
     late = QueryLimitExceeded(f"the query took more than {seconds_max:g} s; narrow it, for example by id or service")
 
-    translation = translate(statement, time.time_ns() // 1_000_000)
+    translation = translate(statement, wall_clock_ms())
     strategy = _Strategy(
         newest if " LIMIT " in translation.sql else None,
         skips=not translation.has_row_values,

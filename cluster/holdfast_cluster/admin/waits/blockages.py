@@ -26,6 +26,7 @@ from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +83,7 @@ class BlockageWatch:
             await asyncio.sleep(self._check_ms / 1_000)
             started = time.monotonic()
             try:
-                await self.check(time.time_ns() // 1_000_000)
+                await self.check(wall_clock_ms())
             except Exception:
                 logger.exception("checking for stuck limits and deadlocks failed")
             await asyncio.sleep(min(REST_FACTOR * (time.monotonic() - started), REST_SECONDS_MAX))

@@ -3,9 +3,6 @@
 Every leader needs its own session with a worker, so a worker names the node that it wants. A call that arrives at
 another node, as it does behind a load balancer, is refused so that the worker can try again, or relayed if the worker
 asks for that.
-
-A *worker* is a process of an app that dials the cluster instead of being dialled, and registers its code as a
-*version*.
 """
 
 from __future__ import annotations

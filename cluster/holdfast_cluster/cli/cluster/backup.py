@@ -14,10 +14,11 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.durations import DurationType, format_span, now_ms
+from holdfast_cluster.cli.common.durations import DurationType, format_span
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, timeout_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_table, printable
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -139,13 +140,13 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
     from holdfast_cluster.core.backup.record import add_failed_verification, add_verification, read_contents
     from holdfast_cluster.core.backup.verification import bad_objects, missing_end
 
-    started_ms = now_ms()
+    started_ms = wall_clock_ms()
     live: list[admin_pb2.BackupGroup] = []
     problems: list[str] = []
     spoiled_until_ms, asks_cluster = 0, url is None
 
     def note_failure() -> None:
-        if _note(partial(add_failed_verification, archive, now_ms(), spoiled_until_ms)) and asks_cluster:
+        if _note(partial(add_failed_verification, archive, wall_clock_ms(), spoiled_until_ms)) and asks_cluster:
             _await_reaction(address, timeout_s)
 
     if url is None:

@@ -1,7 +1,4 @@
-"""Generates consistent configuration files for the nodes of a new cluster.
-
-The *fabric* port is the one for traffic between nodes.
-"""
+"""Generates consistent configuration files for the nodes of a new cluster."""
 
 from __future__ import annotations
 

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.config.config import Config
@@ -109,7 +109,14 @@ def recover(
             with Progress() as progress:
                 show = progress.show if as_json else shown_or_logged(progress, each_step=repartitions)
                 recovered = asyncio.run(
-                    rebuild(survivors, config, Path(directory), accept_lost=accept_lost, now_ms=now_ms(), progress=show)
+                    rebuild(
+                        survivors,
+                        config,
+                        Path(directory),
+                        accept_lost=accept_lost,
+                        now_ms=wall_clock_ms(),
+                        progress=show,
+                    )
                 )
             if not as_json:
                 _print_findings(recovered, repartitions=repartitions)

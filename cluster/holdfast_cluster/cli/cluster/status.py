@@ -10,11 +10,12 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.backup import summary as backup_summary
 from holdfast_cluster.cli.common.connection import Connection, connect
-from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.services.workers import print_queues
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -72,7 +73,7 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
         [
             ("node", f"{response.node} of cluster {response.cluster}"),
             ("version", response.version),
-            ("up", format_span(now_ms() - response.started_at_ms) if response.started_at_ms else ""),
+            ("up", format_span(wall_clock_ms() - response.started_at_ms) if response.started_at_ms else ""),
             ("backup", backup_summary(response.backup) if response.HasField("backup") else ""),
         ]
     )

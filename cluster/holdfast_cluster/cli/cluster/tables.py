@@ -1,14 +1,15 @@
 """The table rows for nodes and partitions that several commands share. They are designed to fit 80 columns.
 
-A column name that ends with ">" is right-aligned. The *fabric* address is the one for traffic between nodes.
+A column name that ends with ">" is right-aligned.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.output import advice
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
@@ -19,7 +20,7 @@ LAG_SHOWN_MIN = 1_000
 
 
 def node_row(node: pb.ClusterNode) -> list[str]:
-    since = format_span(now_ms() - node.since_ms) if node.since_ms else ""
+    since = format_span(wall_clock_ms() - node.since_ms) if node.since_ms else ""
     http = node.http_address
     addresses = [http, _abbreviate(http, node.grpc_address), _abbreviate(http, node.fabric_address)]
     return [node.name, format_node_state(node), since, str(node.leads), str(node.keeps), *addresses, node.zone]

@@ -72,9 +72,3 @@ def format_span(milliseconds: int) -> str:
 def local_time(milliseconds: int) -> str:
     """Format a timestamp in the local time zone, to the second."""
     return datetime.fromtimestamp(milliseconds / 1_000, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S")
-
-
-def now_ms() -> int:
-    import time
-
-    return time.time_ns() // 1_000_000

@@ -15,9 +15,10 @@ import click
 
 from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.connection import Connection
-from holdfast_cluster.cli.common.durations import DurationType, now_ms
+from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
 from holdfast_proto.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -62,7 +63,7 @@ def filter_parameters(options: Mapping[str, Any]) -> list[tuple[str, str]]:
 def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
     """Return the filter that the options of `filter_options` describe. Raises CommandFailed."""
     try:
-        return InvocationFilter.parse(filter_parameters(options), now_ms())
+        return InvocationFilter.parse(filter_parameters(options), wall_clock_ms())
     except InvalidFilter as error:
         raise CommandFailed(str(error), USAGE) from None
 

@@ -13,9 +13,10 @@ import click
 
 from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id, retry_overloaded
-from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, ingress_pb2
@@ -126,7 +127,7 @@ def _failure_line(event: admin_pb2.InvocationEvent, detail: admin_pb2.Invocation
         if location := user_code_location(detail.stacktrace):
             message += f" ({location})"
         if detail.invocation.next_retry_at_ms:
-            message += f"; next attempt in {format_span(detail.invocation.next_retry_at_ms - now_ms())}"
+            message += f"; next attempt in {format_span(detail.invocation.next_retry_at_ms - wall_clock_ms())}"
     return printable(message)
 
 

@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.options import environment_namespace
 from holdfast_cluster.cli.common.output import advice, one_line, printable
@@ -38,8 +38,10 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.errors import StoreError
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import NAMESPACE_HEADER, local_text
+from holdfast_proto.wall_clock import wall_clock_ms
 
 RESTART_DELAY_SECONDS_MIN = 0.5
 RESTART_DELAY_SECONDS_MAX = 10.0
@@ -98,7 +100,7 @@ class DevSession:
         self._registered = False
         self._printed_sample = False
         self._reported_port_in_use = False
-        self._restart_delay = RESTART_DELAY_SECONDS_MIN
+        self._restarts = BackOff(RESTART_DELAY_SECONDS_MIN, RESTART_DELAY_SECONDS_MAX)
         self._started_at = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -129,7 +131,7 @@ class DevSession:
                 raise CommandFailed(f"the node failed: {error}", FAILED)
             case FilesChanged(files=files):
                 self._report(f"{', '.join(files)} changed")
-                self._restart_delay = RESTART_DELAY_SECONDS_MIN
+                self._restarts.reset()
                 await self._restart()
             case RestartDue() if self._app is None or self._app.ended:
                 await self._restart()
@@ -191,12 +193,10 @@ class DevSession:
             self._report(f"{self._target.text} {reason} before it served anything{hint}. Waiting for a change.")
             return
         if asyncio.get_running_loop().time() - self._started_at > STABLE_SECONDS:
-            self._restart_delay = RESTART_DELAY_SECONDS_MIN
-        self._report(
-            f"{self._target.text} {reason}; restarting in {self._restart_delay:g} s, and its invocations will continue"
-        )
-        asyncio.get_running_loop().call_later(self._restart_delay, self.post, RestartDue())
-        self._restart_delay = min(2 * self._restart_delay, RESTART_DELAY_SECONDS_MAX)
+            self._restarts.reset()
+        delay = self._restarts.next_pause()
+        self._report(f"{self._target.text} {reason}; restarting in {delay:g} s, and its invocations will continue")
+        asyncio.get_running_loop().call_later(delay, self.post, RestartDue())
 
     def _spawn(self, work: object) -> None:
         """Run a coroutine in the background. An exception in it is a bug, and ends the session."""
@@ -220,7 +220,7 @@ class DevSession:
         name = encode_invocation_id(invocation.id)
         location = user_code_location(dict(failed.failure.metadata).get("stacktrace", ""))
         if isinstance(then, Retry):
-            outcome = f"retrying in {format_span(then.at_ms - now_ms())}"
+            outcome = f"retrying in {format_span(then.at_ms - wall_clock_ms())}"
         elif isinstance(then, Pause):
             outcome = f"it is paused; run `holdfast invocations resume {name}` when the cause is fixed"
         else:

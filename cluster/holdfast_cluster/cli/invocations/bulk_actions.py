@@ -20,13 +20,13 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NEW_IDENTITY, NOTHING_CHANGED
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, Connection, connect, failure_of, failure_of_status
-from holdfast_cluster.cli.common.durations import now_ms
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import F, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, advice, print_json, printable
 from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
 from holdfast_cluster.cli.invocations import jobs
 from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -116,7 +116,7 @@ def run(
     needs_job = repeats or options["detach"] or options["rate"] is not None
     with connect(address) as node:
         selected: list[str] | None = list(dict.fromkeys(ids)) or None
-        previewed_ms = now_ms()
+        previewed_ms = wall_clock_ms()
         if repeats and not dry_run:
             _confirm_repeating(node, operation, selection, yes, as_json)
         elif selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.

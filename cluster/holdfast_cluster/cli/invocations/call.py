@@ -12,7 +12,7 @@ import click
 from holdfast_cluster.admin.documents import value_of
 from holdfast_cluster.cli.common.connection import Connection, connect, failure_of
 from holdfast_cluster.cli.common.dry_run import print_dry_run_of_call
-from holdfast_cluster.cli.common.durations import WhenType, local_time, now_ms
+from holdfast_cluster.cli.common.durations import WhenType, local_time
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import (
     MAY_BE_EMPTY,
@@ -26,6 +26,7 @@ from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.common.target import request_of
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result, watch_invocation
 from holdfast_proto.text import escaped, printable_json
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import ingress_pb2
@@ -170,7 +171,7 @@ def send(
         message = ingress_pb2.SendRequest(request=request)
         if isinstance(delay, datetime):
             message.execute_at_ms = round(delay.timestamp() * 1000)
-            delay = max(0.0, delay.timestamp() - now_ms() / 1000)  # for nodes of an older release
+            delay = max(0.0, delay.timestamp() - wall_clock_ms() / 1000)  # for nodes of an older release
         message.delay_ms = round(delay * 1000)
         response = node.rpc(node.ingress.Send, message)
     if as_json:

@@ -13,7 +13,7 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import Metadata, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
-from holdfast_cluster.cli.common.durations import format_span, now_ms
+from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import (
     MAY_BE_EMPTY,
@@ -40,6 +40,7 @@ from holdfast_cluster.cli.invocations.journals import read_journals, save_journa
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -89,7 +90,7 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
     if as_json:
         print_json({"invocations": [document_of(item) for item in found], "more": more})
         return
-    now = now_ms()
+    now = wall_clock_ms()
 
     def row(item: admin_pb2.Invocation) -> list[str]:
         age = format_span(now - item.created_at_ms)
@@ -520,7 +521,7 @@ def _print_causes(
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))
     for cause in item.causes:
-        since = f" (in this state for {format_span(now_ms() - cause.since_ms)})" if cause.since_ms else ""
+        since = f" (in this state for {format_span(wall_clock_ms() - cause.since_ms)})" if cause.since_ms else ""
         similar = f", and {cause.similar:,} more like it" if cause.similar else ""
         click.echo(printable(f"{margin}{cause.text}{since}{similar}"))
         if cause.remedy:

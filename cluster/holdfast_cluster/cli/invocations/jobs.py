@@ -15,6 +15,7 @@ from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table
+from holdfast_proto.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -150,13 +151,13 @@ def follow(node: Connection, job_id: str, *, is_known: bool = True) -> admin_pb2
 
     ``is_known`` is false if the node has not answered yet, so that a wrong address fails at once."""
     continues = advice(f"{job_id} continues in the cluster; see `holdfast jobs describe {job_id}`")
-    seconds, healthy_at = POLL_SECONDS_MIN, time.monotonic()
+    back_off, healthy_at = BackOff(POLL_SECONDS_MIN, POLL_SECONDS_MAX), time.monotonic()
     with Progress() as progress:
         while True:
             try:
                 job = _get(node, job_id)
             except CommandFailed as error:
-                if error.exit_code != UNAVAILABLE or (not is_known and seconds == POLL_SECONDS_MIN):
+                if error.exit_code != UNAVAILABLE or (not is_known and not back_off.pauses):
                     raise
                 problem = error.message
             else:
@@ -168,8 +169,7 @@ def follow(node: Connection, job_id: str, *, is_known: bool = True) -> admin_pb2
                 healthy_at = time.monotonic()
             elif time.monotonic() - healthy_at > PATIENCE_SECONDS:
                 raise CommandFailed(f"{problem}; {continues}", UNAVAILABLE)
-            time.sleep(seconds)
-            seconds = min(2 * seconds, POLL_SECONDS_MAX)
+            time.sleep(back_off.next_pause())
 
 
 def check_completed(job: admin_pb2.Job) -> None:

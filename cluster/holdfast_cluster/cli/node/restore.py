@@ -17,7 +17,7 @@ from typing import Any
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.cli.common.durations import WhenType, now_ms
+from holdfast_cluster.cli.common.durations import WhenType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
@@ -36,6 +36,7 @@ from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.text import Unreadable
+from holdfast_proto.wall_clock import wall_clock_ms
 
 CLOCK_SKEW_MS_MAX = 60_000
 """How far ``--until`` may be ahead of this machine's clock."""
@@ -253,8 +254,10 @@ after that:
 def _until_ms(until: datetime | float | None) -> int | None:
     if until is None:
         return None
-    until_ms = round(until.timestamp() * 1_000) if isinstance(until, datetime) else now_ms() - round(until * 1_000)
-    if until_ms > now_ms() + CLOCK_SKEW_MS_MAX:
+    until_ms = (
+        round(until.timestamp() * 1_000) if isinstance(until, datetime) else wall_clock_ms() - round(until * 1_000)
+    )
+    if until_ms > wall_clock_ms() + CLOCK_SKEW_MS_MAX:
         raise CommandFailed(f"--until {until} is in the future; omit it to restore the latest state", USAGE)
     return until_ms
 

@@ -10,12 +10,13 @@ import click
 from holdfast_cluster.admin.documents import document_of, enum_name
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
-from holdfast_cluster.cli.common.durations import format_span, local_time, now_ms
+from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.common.target import parse_pair
 from holdfast_proto.text import Unreadable, file_path, read, strip_input
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -303,7 +304,7 @@ def _format_state(endpoint: admin_pb2.EndpointState) -> str:
     from holdfast_proto import admin_pb2
 
     state = {admin_pb2.EndpointState.UP: "up", admin_pb2.EndpointState.DOWN: "down"}.get(endpoint.state, "")
-    return f"{state} for {format_span(now_ms() - endpoint.since_ms)}" if state and endpoint.since_ms else state
+    return f"{state} for {format_span(wall_clock_ms() - endpoint.since_ms)}" if state and endpoint.since_ms else state
 
 
 def _http_fields(found: admin_pb2.Deployment) -> Iterator[tuple[str, str]]:

@@ -9,10 +9,11 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.durations import format_span, local_time, now_ms
+from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_json, print_table, printable
 from holdfast_cluster.cli.services.deployments import format_revision
+from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import FULL_SHARE, parse_share
 
 if TYPE_CHECKING:
@@ -181,7 +182,7 @@ def _state(version: admin_pb2.WorkerVersion) -> str:
 def _row(version: str, worker: admin_pb2.Worker) -> list[str]:
     state = "stalled" if worker.stalled else "draining" if worker.draining else "up"
     nodes = ", ".join(f"{name} (relayed)" if name in worker.relayed_nodes else name for name in worker.nodes)
-    connected = format_span(now_ms() - worker.connected_at_ms)
+    connected = format_span(wall_clock_ms() - worker.connected_at_ms)
     return [worker.name, version, state, connected, f"{worker.attempts:,}", _free(worker), nodes]
 
 
@@ -198,7 +199,7 @@ def print_queues(queues: Sequence[admin_pb2.Queue]) -> None:
                 each.service,
                 each.version,
                 f"{each.length:,}",
-                format_span(max(0, now_ms() - each.oldest_at_ms)),
+                format_span(max(0, wall_clock_ms() - each.oldest_at_ms)),
                 _free(each),
                 each.reason,
             ]

@@ -15,7 +15,7 @@ chunks of a group form one chain: of two leaders that upload at the same time on
 after that chunk. An object is ``magic, SHA-256, Zstandard frame``. The hash covers the key, so that an object in the
 wrong place counts as damaged.
 
-A *group* is the Raft group of a partition or of a public log (an append-only log that clients use directly).
+A *group* is the Raft group of a partition or of a public log.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ continues after it. Nothing is added to the log, and no call waits for the store
 has not uploaded, up to a limit. If they were trimmed anyway, it records a gap and closes it with a new snapshot.
 
 Chunks and snapshots have a task each, so that a large snapshot does not increase the lag.
-
-A *chunk* is one stored object with consecutive entries of a Raft group's log.
 """
 
 from __future__ import annotations
@@ -36,6 +34,7 @@ from holdfast_cluster.core.config.config import BackupConfig
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import PUBLIC_LOG_FIRST, Entry, EntryKind, LogError
 from holdfast_partition_processor.tables.errors import StoreError
+from holdfast_proto.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 
@@ -194,7 +193,7 @@ class Archiver:
 
     async def _repeat(self, task: str, step: Callable[[], Awaitable[None]], retry_seconds_max: float) -> None:
         """Run ``step`` forever. A failure is reported, and retried after a wait that doubles."""
-        name, retry_seconds = self._replica.name, RETRY_SECONDS_MIN
+        name, back_off = self._replica.name, BackOff(RETRY_SECONDS_MIN, retry_seconds_max)
         while True:
             try:
                 await step()
@@ -204,10 +203,9 @@ class Archiver:
                     logger.warning("backup of %s: %s; retrying", name, error, exc_info=is_bug)
                 self._problems[task] = str(error) or repr(error)
                 self._shared.failures += 1
-                await asyncio.sleep(retry_seconds)
-                retry_seconds = min(2 * retry_seconds, retry_seconds_max)
+                await asyncio.sleep(back_off.next_pause())
             else:
-                retry_seconds = RETRY_SECONDS_MIN
+                back_off.reset()
                 if self._problems.pop(task, None) and not self._problems:
                     logger.info("backup of %s works again", name)
 

@@ -40,6 +40,7 @@ from holdfast_cluster.core.backup.record import (
 )
 from holdfast_cluster.core.backup.retention import DELETED_AT_ONCE
 from holdfast_log.types import group_name
+from holdfast_proto.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 
@@ -188,7 +189,7 @@ class Recorder:
 
     async def run(self) -> None:
         """Run rounds when they are due, until cancelled. A failure is reported, and retried after a growing wait."""
-        loop, retry_seconds = asyncio.get_running_loop(), RETRY_SECONDS_MIN
+        loop, back_off = asyncio.get_running_loop(), BackOff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
         self._heard_at = due = loop.time()
         while True:
             is_fresh_request = self._requested_round > self._rounds
@@ -202,14 +203,15 @@ class Recorder:
             due = loop.time() + self.period_seconds
             try:
                 await self._round()
-                retry_seconds = RETRY_SECONDS_MIN
+                back_off.reset()
             except Exception as error:
                 if not self._failure:
                     logger.warning("backup: %s; retrying", error, exc_info=not isinstance(error, BackupError))
                 self._failure, self._archive, self._audit_due = str(error) or repr(error), None, 0.0
                 self._shared.failures += 1
-                retry_seconds = RETRY_SECONDS_MIN if is_fresh_request else min(2 * retry_seconds, RETRY_SECONDS_MAX)
-                due = loop.time() + retry_seconds
+                if is_fresh_request:
+                    back_off.reset()
+                due = loop.time() + back_off.next_pause()
 
     def _is_on_duty(self) -> bool:
         is_silent = asyncio.get_running_loop().time() - self._heard_at > SILENT_ROUNDS_MAX * self.period_seconds

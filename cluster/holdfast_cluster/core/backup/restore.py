@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
@@ -47,6 +46,7 @@ from holdfast_partition_processor.model.pause import mark_paused
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.wall_clock import wall_clock_ms
 
 PENDING_BYTES_MAX = 32 * 1024 * 1024
 """Replayed changes that all partitions together hold in memory before they are written back."""
@@ -241,7 +241,7 @@ class _Restore:
         until = "" if self._until_ms is None else f" until_ms={self._until_ms}"
         target = f"archive={self._archive.url.rpartition('/')[2]!r}{until} partitions={self._config.node.partitions}"
         detail = "later changes, their records and later erasures are undone"
-        record_event(store, time.time_ns() // 1_000_000, "ClusterRestored", target, detail)
+        record_event(store, wall_clock_ms(), "ClusterRestored", target, detail)
 
     async def _finish(
         self,
@@ -272,8 +272,8 @@ class _Restore:
                 group = RestoredGroup(replay.partition, index, log.time_ms, log.snapshot_id.time_ms, replay.waits_for)
                 self._result.groups.append(group)
                 self._result.running += sum(1 for _ in store.scan(t.RUNNING, b""))
-                start_new_history(store, self._partitions, time.time_ns() // 1_000_000)
-                mark_paused(store, time.time_ns() // 1_000_000)
+                start_new_history(store, self._partitions, wall_clock_ms())
+                mark_paused(store, wall_clock_ms())
                 store.time_ms = max(store.time_ms, replay.time_ms)
                 await store.flush(start_index)
             for name, content in stores[CATALOG_PARTITION].scan(t.DOCUMENTS, b""):
@@ -281,13 +281,13 @@ class _Restore:
                     self._result.bookmarks.append(pb.KafkaBookmarks.FromString(content))
             start_index = await repartition(
                 self._directory, stores, node.partitions,
-                index=start_index, now_ms=time.time_ns() // 1_000_000, progress=self._progress,
+                index=start_index, now_ms=wall_clock_ms(), progress=self._progress,
             )  # fmt: skip
             for partition in range(node.partitions):
                 wal.start_group(partition, start_index)
             wal.finish()
         (self._directory / RESTORED).touch(mode=0o600)
-        write_generation(FileDisk(), str(self._directory), time.time_ns() // 1_000_000)
+        write_generation(FileDisk(), str(self._directory), wall_clock_ms())
         self._result.groups.sort(key=lambda group: group.number)
 
     def _copy_public_log(self, number: int, wal: NewWal) -> GroupEnd | None:

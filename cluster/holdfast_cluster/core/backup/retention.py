@@ -1,8 +1,4 @@
-"""Deletes the objects of a group that no time within the retention period needs.
-
-A *group* is the Raft group of a partition or a public log. Its backup consists of snapshots, whose data is stored in
-*parts*, and of *chunks* of consecutive log entries.
-"""
+"""Deletes the objects of a group that no time within the retention period needs."""
 
 from __future__ import annotations
 

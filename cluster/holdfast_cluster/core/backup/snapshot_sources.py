@@ -1,7 +1,7 @@
 """Takes the snapshots of partitions and of public logs for a backup, and uploads their parts.
 
-A partition's snapshot is a copy of its tables' file, stored in pieces called *parts*. A *public log*, which clients
-append to directly, has no state besides its entries, so its snapshot only records where it starts.
+A partition's snapshot is a copy of its tables' file, stored in pieces called *parts*. A public log has no state
+besides its entries, so its snapshot only records where it starts.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ valid (its node is gone, or the view has moved on) leaves the view unchanged, an
 
 Changes are encoded as JSON, so their tags and field names are part of the stored format.
 
-A *view* is one version of the metadata, and a *generation* one fixed set of the nodes that vote on it. Their leader is
-the *controller*.
+A *view* is one version of the metadata.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
 """The current voters of the coordination group, and this node's membership in it.
 
 A group's voters never change. Instead its last change names their successors, which start a new group, the next
-generation, from the metadata at that point. This needs no membership change in pysyncobj, and failures of the old
+*generation*, from the metadata at that point. This needs no membership change in pysyncobj, and failures of the old
 voters don't affect the new ones. The file ``current`` holds a generation's initial metadata; it is written before the
 node votes in that generation.
 """

@@ -1,8 +1,4 @@
-"""Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters.
-
-The *voters* are the members of the Raft group that replicates the cluster metadata, and the *controller* is their
-leader.
-"""
+"""Decides which metadata change a node must propose by itself: its own row, and as controller liveness and voters."""
 
 from __future__ import annotations
 

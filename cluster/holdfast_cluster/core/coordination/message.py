@@ -2,9 +2,6 @@
 
 pysyncobj stores its commands pickled, but data from other nodes is never unpickled. On the wire and on disk a command
 is the JSON text of a `Change`, and each node pickles that text locally (`to_command`).
-
-The protocol replicates the cluster metadata. Its *voters* run Raft (the library pysyncobj), and their leader is the
-*controller*. A *generation* is one fixed set of voters.
 """
 
 import pickle

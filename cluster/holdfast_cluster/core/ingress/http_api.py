@@ -7,8 +7,6 @@
     4xx, 5xx  {"code": ..., "message": ..., "source": "ingress" | "invocation"}; `ingress_error` lists the codes
 
 The source shows what failed: the ingress (nothing was started, unless x-restate-id names an invocation) or the handler.
-
-A *call* waits for the handler's result, and a *send* only until the invocation is durable.
 """
 
 from __future__ import annotations

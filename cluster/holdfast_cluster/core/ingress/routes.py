@@ -7,9 +7,6 @@ Calls have two forms. Parsing the short one requires knowing which services are 
 
 All other routes are under ``/restate`` or its alias ``/holdfast``; no service can have these names. They respond
 exactly as Restate does, including its errors, while the short form retains its released behaviour.
-
-A *call* waits for the handler's result, and a *send* only until the invocation is durable. Restate is the engine whose
-HTTP API this one is compatible with.
 """
 
 from __future__ import annotations

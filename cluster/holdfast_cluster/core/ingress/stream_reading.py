@@ -8,8 +8,7 @@
 A stalled reader therefore costs one page and blocks nothing. If the leader vanishes, the next one gets the same
 request.
 
-The *stream* is the sequence of items that a handler emits while it runs. A *rewind* in it means that only the first
-``index`` items that the reader has received are still valid.
+A *rewind* means that only the first ``index`` items that the reader has received are still valid.
 """
 
 from __future__ import annotations

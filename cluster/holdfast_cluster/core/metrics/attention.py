@@ -2,7 +2,7 @@
 
 The admin API calls such a problem a *trouble* (`pb.Trouble` in admin.proto). Troubles are not stored: they are derived
 on demand from the node's in-memory state, for the admin API, and once a second to log when one starts, grows or ends.
-`problem_messages` has their wording. An invocation is *stalled* if it is paused or waits for a retry.
+`problem_messages` has their wording.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.text import with_address_option
+from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import version_at
 
 logger = logging.getLogger(__name__)
@@ -198,7 +199,7 @@ class Attention:
         """Return one trouble for each condition and handler, because a handler may have a schedule per customer."""
         found: dict[Key, pb.Trouble] = {}
         for stalled in self._stalled.values():
-            for condition, service, handler, count, report in stalled.schedules.summary(time.time_ns() // 1_000_000):
+            for condition, service, handler, count, report in stalled.schedules.summary(wall_clock_ms()):
                 trouble = pb.Trouble(kind=_SCHEDULE_KINDS[condition], service=service, handler=handler)
                 trouble.schedule, trouble.reason = report.schedule, report.reason
                 found.setdefault(trouble_key(trouble), trouble).schedules += count
@@ -279,7 +280,7 @@ def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:
 
 def _is_recent(since_ms: int) -> bool:
     """Return whether the failures are recent, so that a handler that is no longer called is not reported forever."""
-    return time.time_ns() // 1_000_000 - since_ms < 10 * 60_000
+    return wall_clock_ms() - since_ms < 10 * 60_000
 
 
 def _is_worth_logging(trouble: pb.Trouble) -> bool:
@@ -287,5 +288,5 @@ def _is_worth_logging(trouble: pb.Trouble) -> bool:
     if trouble.kind != pb.Trouble.UNREACHABLE:
         return True
     is_handover = version_at(trouble.address) is not None and not trouble.is_latest
-    lasted_ms = time.time_ns() // 1_000_000 - trouble.since_ms
+    lasted_ms = wall_clock_ms() - trouble.since_ms
     return lasted_ms >= (HANDOVER_LOGGED_MS_MIN if is_handover else OUTAGE_LOGGED_MS_MIN)

@@ -1,4 +1,4 @@
-"""The text for each kind of problem that needs an operator (a *trouble*, `pb.Trouble`; `attention` detects them).
+"""The text for each kind of trouble that `attention` detects.
 
 Each has a description, a remedy and a message for its end, which the log, the CLI and the cluster's status share.
 """
@@ -6,13 +6,13 @@ Each has a description, a remedy and a message for its end, which the log, the C
 from __future__ import annotations
 
 import shlex
-import time
 
 from holdfast_cluster.core.routing.ingress_error import AT_QUOTA
 from holdfast_partition_processor.endpoints.grpc.workers import DRAINING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import one_line
+from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import version_at
 
 REASON_CHARACTERS_MAX = 200
@@ -196,7 +196,7 @@ def _after(trouble: pb.Trouble) -> str:
 
 def _length(trouble: pb.Trouble) -> str:
     """Format the trouble's duration in seconds, or in minutes if it is long; empty if it has just started."""
-    seconds = (time.time_ns() // 1_000_000 - trouble.since_ms) // 1_000 if trouble.since_ms else 0
+    seconds = (wall_clock_ms() - trouble.since_ms) // 1_000 if trouble.since_ms else 0
     return format_duration(1_000 * (seconds if seconds < 600 else seconds // 60 * 60)) if seconds > 0 else ""
 
 

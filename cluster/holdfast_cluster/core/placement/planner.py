@@ -15,7 +15,7 @@ A plan changes only by steps that strictly improve one of the first three. So pl
 alone, and the same view gives the same plan on every node. While a silent node may still return, nothing is moved for
 balance.
 
-A *public log* is a Raft group whose log clients use directly; it is placed like a partition.
+A public log is placed like a partition.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@
 No commands are sent: each loop periodically compares the placements with the committed state of the logs. So lost, late
 or repeated messages do no harm, nor does a node that stops halfway.
 
-A *placement* names the desired voters and leader of a Raft group. A node is *dismissed* once a group's leader confirms
-that it was removed.
+A *placement* names the desired voters and leader of a Raft group.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The public logs that a node hosts, each backed by one Raft group of its log node.
-
-A *public log* is a replicated append-only log of records that clients use directly.
-"""
+"""The public logs that a node hosts, each backed by one Raft group of its log node."""
 
 from __future__ import annotations
 

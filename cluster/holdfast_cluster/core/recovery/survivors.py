@@ -1,7 +1,6 @@
 """Opens the surviving data directories for reading, and ranks their replicas of each group.
 
-They are what remains of a cluster that has lost its majority. A *group* is the Raft group of a partition or of a public
-log (an append-only log that clients use directly).
+They are what remains of a cluster that has lost its majority.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
 """Finds the node that leads a partition and sends requests to it, so that any node can serve any client.
 
-The ingress and the admin API create a `Request` and pass it to the `Router`. The content of a request is called its
-*question*, and the leader's response its *answer*; `messages` defines both.
+The ingress and the admin API create a `Request` and pass it to the `Router`. `messages` defines what it can ask.
 """

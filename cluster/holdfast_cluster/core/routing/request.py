@@ -1,4 +1,4 @@
-"""The life cycle of a request to a partition's leader. Its content is the *question*, and its response the *answer*.
+"""The life cycle of a request to a partition's leader.
 
 ::
 

@@ -7,8 +7,6 @@ A request to a partition without a leader is parked here, as is a request whose 
 next leader. Commands are idempotent, so sending one twice does no harm. If no leader appears for a long time, this node
 may be the one that is cut off, and `Request.on_leader_overdue` is called. In a single-node cluster no other node can
 lead, so requests are refused immediately.
-
-An *outbox message* is a message from one partition to another, such as a call to a key there or its result.
 """
 
 from __future__ import annotations

@@ -32,6 +32,7 @@ from holdfast_cluster.core.tracing.otel import TracingOptions
 from holdfast_partition_processor.endpoints.http.retry_after import retry_after_ms
 from holdfast_partition_processor.model.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
@@ -127,12 +128,11 @@ class Exporter:
         request = pb.ExportTraceServiceRequest(resource_spans=[self._resource])
         request.resource_spans[0].scope_spans[0].spans.extend(spans)
         body = request.SerializeToString()
-        pause = PAUSE_SECONDS
+        back_off = BackOff(PAUSE_SECONDS, PAUSE_SECONDS_MAX)
         while (asked_seconds := self._send(body, len(spans))) is not None:
-            if self._closing.wait(max(asked_seconds, pause * random.uniform(1, 1.2))):
+            if self._closing.wait(max(asked_seconds, back_off.next_pause(random.uniform(1, 1.2)))):
                 self._refused += len(spans)
                 return
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
     def _send(self, body: bytes, count: int) -> float | None:
         """Make one request. Return the least number of seconds before a retry, or None if no retry is to follow.

@@ -30,6 +30,7 @@ from holdfast_cluster.node.start_failure import cannot_listen, describe_start_fa
 from holdfast_log.runtime.connections import reserve_port
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import DirectoryInUse, LogError, WrongDirectory, process_name
+from holdfast_proto.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 
@@ -157,12 +158,12 @@ class Supervisor:
     async def _supervise(self, number: int) -> None:
         """Keep one process running until the server stops or the process retires."""
         name = process_name(self._config.node.name, number)
-        delay, failures = RESTART_SECONDS_MIN, 0
+        restarts = BackOff(RESTART_SECONDS_MIN, RESTART_SECONDS_MAX)
         while not self._stopping.is_set():
             code, healthy_seconds = await self._run_once(number)
             if healthy_seconds >= STABLE_SECONDS:
-                delay, failures = RESTART_SECONDS_MIN, 0
-            failures += 1
+                restarts.reset()
+            failures = restarts.pauses + 1
             if code == EXIT_RETIRED:
                 await self._delete_directory(number)
                 logger.info("process %s has retired", name)
@@ -176,11 +177,11 @@ class Supervisor:
                 logger.critical("process %s has failed %d times in a row, so the server stops", name, failures)
                 self._stop(EXIT_FAILED)
             else:
+                delay = restarts.next_pause()
                 how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
                 logger.error("process %s %s; restarting it in %.1f s", name, how, delay)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopping.wait(), delay)
-                delay = min(2 * delay, RESTART_SECONDS_MAX)
 
     async def _run_once(self, number: int) -> tuple[int, float]:
         """Run a process until it exits. Return its exit code, or the negated signal that killed it, and the time from

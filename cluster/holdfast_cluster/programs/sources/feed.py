@@ -27,6 +27,7 @@ from typing import Protocol
 from holdfast._client.records import RESTORED, Window
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.back_off import BackOff
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.text import one_line
 
@@ -164,7 +165,7 @@ class Feed:
     # ------------------------------------------------------------ sending
 
     async def _run(self) -> None:
-        delay = RETRY_SECONDS_MIN
+        back_off = BackOff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
         while True:
             before = self.position
             reason = self._refuse_invalid()
@@ -181,8 +182,9 @@ class Feed:
                     reason = self._handle_node_error(error)
             if reason:
                 self.blocker.set(reason)
-                delay = RETRY_SECONDS_MIN if self.position > before else min(2 * delay, RETRY_SECONDS_MAX)
-                await asyncio.sleep(delay)
+                if self.position > before:
+                    back_off.reset()
+                await asyncio.sleep(back_off.next_pause())
 
     def _check_size(self, record: pb.IngestRecord) -> None:
         """Mark a record as invalid if gRPC would refuse it, because that error does not name the record."""

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.audit_services import ServiceFinder, named_service
 from holdfast_cluster.admin.audit_table import AuditTable
+from holdfast_cluster.admin.display import shortened
 from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.security.caller import Caller
@@ -151,8 +152,8 @@ class AuditLog:
         self, caller: Caller, method: str, target: str, outcome: AuditOutcome, detail: str, service: str
     ) -> None:
         if self._table is not None:
-            target = _shortened(target, TARGET_CHARACTERS_MAX)
-            detail = _shortened(_without_credentials(detail), DETAIL_CHARACTERS_MAX)
+            target = shortened(target, TARGET_CHARACTERS_MAX)
+            detail = shortened(_without_credentials(detail), DETAIL_CHARACTERS_MAX)
             service = service[:VALUE_CHARACTERS_MAX]
             self._table.append(caller.name, method, target, outcome, detail, service)
 
@@ -212,10 +213,6 @@ def _without_credentials(text: str) -> str:
         return f"://{'…@' if at else ''}{place}{'?…' if question_mark else ''}"
 
     return _URL.sub(replaced, text)
-
-
-def _shortened(text: str, characters_max: int) -> str:
-    return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
 
 
 def _created_id(response: Message | None) -> str:

@@ -121,7 +121,7 @@ def _cluster(node: NodeCore) -> Iterator[Reading]:
 def of_ingress(ingress: Ingress) -> Iterator[Reading]:
     yield Reading(m.REQUESTS_OUTSTANDING, ingress.outstanding)
     yield Reading(m.REQUESTS_LEADERLESS, ingress.router.waiting)
-    for labels, latency in ingress.latency.handlers.items():
+    for labels, latency in ingress.requests.latency.handlers.items():
         yield Reading(m.REQUEST_DURATION, _sum([latency]), labels)
 
 

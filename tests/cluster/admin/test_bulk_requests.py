@@ -10,7 +10,6 @@ import grpc
 
 from holdfast_cluster.admin.audit import AuditLog
 from holdfast_cluster.admin.invocations.steering import BATCH_SIZE, steer_many
-from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, Unavailable
 from holdfast_cluster.core.security.caller import ANYONE
 from holdfast_proto import admin_pb2 as pb
@@ -77,12 +76,6 @@ async def test_a_partition_without_a_leader_blocks_no_other_and_is_tried_once() 
     assert partitions.count(0) == 1
     assert not singly
     assert sorted(audited) == sorted(f"{each}: no leader" if int(each) % 4 == 0 else each for each in IDS)
-
-
-async def test_a_leader_of_an_earlier_release_gets_one_request_for_each_invocation() -> None:
-    answers, singly, _ = await steered(raising(EarlierRelease(1)))
-    assert answers == [DONE] * len(IDS)
-    assert singly == IDS
 
 
 async def test_a_malformed_id_fails_alone() -> None:

@@ -12,7 +12,9 @@ NAMES = ("node-1", "node-2", "node-3")
 def reported(*, alive: bool, node_3: pb.ClusterNode) -> list[tuple[int, str]]:
     """Return the findings with two healthy nodes and ``node_3``, whose replica answers the leader if ``alive``."""
     replicas = [pb.Replica(node=name, voter=True, alive=alive or name != "node-3") for name in NAMES]
-    healthy = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES[:2]]
+    healthy = [
+        pb.ClusterNode(name=name, machine=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES[:2]
+    ]
     status = pb.ClusterStatus(
         controller="node-1",
         replication=3,
@@ -25,13 +27,13 @@ def reported(*, alive: bool, node_3: pb.ClusterNode) -> list[tuple[int, str]]:
 
 
 def test_a_founder_without_published_addresses_is_reported_as_starting() -> None:
-    founder = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000)
+    founder = pb.ClusterNode(name="node-3", machine="node-3", since_ms=NOW_MS - 2_000)
     assert reported(alive=True, node_3=founder) == [(pb.Finding.NOTE, "node-3 is starting")]
 
 
 def test_an_unreachable_node_is_reported_as_silent() -> None:
-    lost = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
-    never_seen = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000)
+    lost = pb.ClusterNode(name="node-3", machine="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
+    never_seen = pb.ClusterNode(name="node-3", machine="node-3", since_ms=NOW_MS - 2_000)
     words = "node-3 has been silent for 2 s; its 1 partition continues with 2 of 3 replicas; "
     words += "there is no other node to rebuild them on"
     for node in (lost, never_seen):
@@ -39,7 +41,7 @@ def test_an_unreachable_node_is_reported_as_silent() -> None:
 
 
 def test_a_node_that_only_the_controller_cannot_reach_is_not_reported_as_silent() -> None:
-    nodes = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
+    nodes = [pb.ClusterNode(name=name, machine=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
     status = pb.ClusterStatus(controller="node-1", replication=3, nodes=nodes)
     [found] = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={"node-3": "node-2"})
     words = "node-3 is not connected with node-1, which coordinates, but with node-2"
@@ -47,7 +49,7 @@ def test_a_node_that_only_the_controller_cannot_reach_is_not_reported_as_silent(
 
 
 def test_a_stalled_join_and_missing_replicas_are_warnings() -> None:
-    nodes = [pb.ClusterNode(name=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
+    nodes = [pb.ClusterNode(name=name, machine=name, alive=True, admin_address="127.0.0.1:9070") for name in NAMES]
     partition = pb.Partition(partition=0, leader="node-1", replicas=[pb.Replica(node="node-1", voter=True, alive=True)])
     status = pb.ClusterStatus(controller="node-1", replication=3, nodes=nodes, partitions=[partition])
     found = findings(status, now_ms=NOW_MS, replace_after_ms=60_000, seen_by={}, joining=["node-4"])
@@ -58,7 +60,7 @@ def test_a_stalled_join_and_missing_replicas_are_warnings() -> None:
 
 
 def test_a_silent_nodes_own_replica_is_not_counted_while_a_leader_still_reports_it_alive() -> None:
-    lost = pb.ClusterNode(name="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
+    lost = pb.ClusterNode(name="node-3", machine="node-3", since_ms=NOW_MS - 2_000, admin_address="127.0.0.1:9090")
     [(_, message)] = reported(alive=True, node_3=lost)
     assert "2 of 3 replicas" in message
 

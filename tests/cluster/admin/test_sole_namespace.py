@@ -8,7 +8,7 @@ import pytest
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.admin.sql.columns import OWNER
-from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.sql.partition_reader import PartitionReader
 from holdfast_cluster.admin.sql.scan.pages import Page, Scan
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
@@ -77,6 +77,6 @@ async def test_the_rows_of_a_leader_of_the_previous_release_belong_to_the_defaul
             raise InvalidRequest("this release does not know all columns of sys_journal")
         return Page([scan.columns])
 
-    monkeypatch.setattr(Queries, "_read_rows", previous_release)
-    page = await Queries(node, None, None).fetch_remote_page(0, Scan("sys_journal", ("id", OWNER, "name")))
+    monkeypatch.setattr(PartitionReader, "_read_rows", previous_release)
+    page = await PartitionReader(node).fetch_remote_page(0, Scan("sys_journal", ("id", OWNER, "name")))
     assert page.rows == [("id", DEFAULT, "name")]

@@ -9,6 +9,7 @@ import pytest
 from holdfast_cluster.core.http.message import HttpLimits
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress import ingress
+from holdfast_cluster.core.ingress import requests as requests_module
 from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.routing import router
@@ -111,7 +112,7 @@ async def test_an_accepted_call_survives_a_refused_read_of_its_result(
 async def test_with_all_disks_full_the_error_names_an_invocation_that_may_have_started(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ingress, "FULL_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(requests_module, "FULL_SECONDS_MAX", 0.0)
     async with connect(node.port) as client:
         invocation = await node.call(client)
         node.cut_off()

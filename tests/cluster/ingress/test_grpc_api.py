@@ -10,9 +10,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from msgspec.structs import replace
 
-from holdfast_cluster.core.ingress import ingress as ingress_module
+from holdfast_cluster.core.ingress import requests as requests_module
 from holdfast_cluster.core.ingress.grpc_api import INVOCATION_ID_METADATA, STATUS, GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_log.types import LogFull, NotLeader, Overloaded
@@ -51,7 +50,7 @@ async def _await(call: Any) -> Any:
 
 @pytest.fixture
 async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(ingress_module, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(requests_module, "SWEEP_SECONDS", 0.02)
     partition = FakePartition()
     options = IngressOptions(request_seconds_max=30, stream_requests_max=4, body_bytes_max=1_000)
     ingress = Ingress(partition.router(lambda: CATALOG), lambda: CATALOG, lambda: NOW_MS, options)
@@ -100,7 +99,7 @@ async def test_a_second_run_of_a_workflow_is_a_conflict(site: Site) -> None:
 
 
 async def test_a_request_times_out(site: Site) -> None:
-    site.ingress.options = replace(site.ingress.options, request_seconds_max=0.05)
+    site.ingress.requests.seconds_max = 0.05
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await site.stub.Invoke(greet())
     assert caught.value.code() is S.DEADLINE_EXCEEDED

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
 import pytest
-from msgspec.structs import replace
 
 from holdfast_cluster.core.http import server as http_server
 from holdfast_cluster.core.http.message import HttpLimits
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress import ingress as ingress_module
+from holdfast_cluster.core.ingress import requests as requests_module
 from holdfast_cluster.core.ingress.http_api import IngressHttp
-from holdfast_cluster.core.ingress.ingress import RESUBMIT_SECONDS_MAX, Ingress, IngressOptions
-from holdfast_cluster.core.ingress.requests import IngressRequest
+from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.ingress.requests import RESUBMIT_SECONDS_MAX, IngressRequest
 from holdfast_cluster.core.security.caller import ANYONE
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
@@ -52,7 +52,7 @@ class Site:
 
 @pytest.fixture
 async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(ingress_module, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(requests_module, "SWEEP_SECONDS", 0.02)
     monkeypatch.setattr(http_server, "SWEEP_SECONDS", 0.02)
     partition = FakePartition()
     options = IngressOptions(request_seconds_max=0.3, requests_outstanding_max=3)
@@ -357,7 +357,7 @@ async def test_a_failing_callback_does_not_stop_the_timeouts_of_other_requests(s
         await site.asked(first, "/greeter/greet")
         site.partition.store(site.partition.invoke, Status.INVOKED)
         # Its on_refused raises.
-        site.ingress.attach(IngressRequest(site.ingress), site.partition.invoke.id, caller=ANYONE)
+        site.ingress.attach(IngressRequest(site.ingress.requests), site.partition.invoke.id, caller=ANYONE)
         await site.asked(second, "/greeter/greet")
         assert [(await client.answer()).status for client in (first, second)] == [503, 503]
 
@@ -366,7 +366,7 @@ async def test_a_failing_callback_does_not_stop_the_timeouts_of_other_requests(s
     "target", ["/greeter/greet", "/publish/ep1/run", "/greeter/greet/send", "/restate/call/greeter/greet"]
 )
 async def test_a_client_that_goes_away_leaves_nothing_behind(site: Site, target: str) -> None:
-    site.ingress.options = replace(site.ingress.options, request_seconds_max=60)
+    site.ingress.requests.seconds_max = 60
     async with connect(site.server.port) as client:
         await site.asked(client, target, origin="http://a")
     await until(lambda: site.ingress.outstanding == 0)
@@ -412,4 +412,4 @@ async def test_every_request_is_counted_once(site: Site) -> None:
             site.partition.complete(site.partition.invoke.id, b"1")
             await client.answer()
     await asyncio.sleep(0)
-    assert sum(site.ingress.latency.of("greeter", "greet").counts) == 3
+    assert sum(site.ingress.requests.latency.of("greeter", "greet").counts) == 3

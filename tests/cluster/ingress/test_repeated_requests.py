@@ -9,7 +9,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
@@ -119,7 +118,7 @@ async def test_the_fast_path_refuses_the_same_requests_as_the_ordinary_one(tmp_p
             await node.deployment_admin.register(f"127.0.0.1:{port}")
             for body, kind, status in ((b"x=1", "text/csv", 400), (b'"Ada"', "application/json", 200)) * 4:
                 assert (await client.ask("POST", "/bench/greet", body, content_type=kind)).status == status
-            node.ingress.options = replace(node.ingress.options, requests_outstanding_max=0)
+            node.ingress.requests.count_max = 0
             for _ in NAMES:
                 assert (
                     await client.ask("POST", "/bench/greet", b'"Ada"', content_type="application/json")

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from holdfast_cluster.admin.sql.cluster_tables import CLUSTER_TABLES
 from holdfast_cluster.admin.sql.columns import COLUMNS, SCHEMA_COLUMNS, SCHEMA_TABLE
 from holdfast_cluster.admin.sql.dialect import functions
 from holdfast_cluster.admin.sql.dialect.operators import CAST_TYPES
 from holdfast_cluster.admin.sql.enumerations import ENUMERATIONS
-from holdfast_cluster.admin.sql.query import _GLOBAL
 from holdfast_cluster.admin.sql.scan.rows import ROWS
 
 MANUAL = Path(__file__).parents[3] / "docs" / "sql.md"
@@ -29,7 +29,7 @@ def column_rows():
             is_null = table in ROWS and column.name not in ROWS[table].read
             by_type.setdefault("always null" if is_null else column.type.label, []).append(column.name)
         groups = sorted(by_type.items(), key=lambda group: group[0] == "always null")
-        note = "" if table in (*ROWS, *_GLOBAL, SCHEMA_TABLE) else " (always empty)"
+        note = "" if table in (*ROWS, *CLUSTER_TABLES, SCHEMA_TABLE) else " (always empty)"
         yield f"| `{table}`{note} | {' '.join(f'**{label}:** {code(names)}' for label, names in groups)} |"
 
 
@@ -63,4 +63,4 @@ def test_the_documented_types_are_those_that_exist():
 
 
 def test_every_table_with_rows_is_described():
-    assert names_in("## Tables", "###") >= {*ROWS, *_GLOBAL}
+    assert names_in("## Tables", "###") >= {*ROWS, *CLUSTER_TABLES}

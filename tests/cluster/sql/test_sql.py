@@ -20,7 +20,7 @@ from holdfast_cluster.admin.node_methods import MethodTable
 from holdfast_cluster.admin.sql.columns import QueryError
 from holdfast_cluster.admin.sql.dialect.translation import translate
 from holdfast_cluster.admin.sql.engine import FullSortRequired, run
-from holdfast_cluster.admin.sql.query import Queries
+from holdfast_cluster.admin.sql.partition_reader import PartitionReader
 from holdfast_cluster.admin.sql.scan.pages import Filter, Page, Scan
 from holdfast_cluster.admin.sql.scan.values import time_text
 from holdfast_cluster.core.routing.admin_error import Unavailable
@@ -371,12 +371,12 @@ def test_the_list_of_recent_invocations_does_not_change_results(known):
 
 async def test_listing_recent_invocations_does_not_wait_for_a_leader():
     """The scan that follows waits for the leader, so waiting here would double the delay."""
-    queries = Queries(
-        SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}, methods=MethodTable()), None, None
+    reader = PartitionReader(
+        SimpleNamespace(router=Router(2, alone=False), processors={}, stalled={}, methods=MethodTable())
     )
     with pytest.raises(Unavailable):
-        await asyncio.wait_for(queries.newest(5), 1)
-    queries.close()
+        await asyncio.wait_for(reader.newest(5), 1)
+    reader.close()
 
 
 def test_the_newest_are_found_without_reading_all():

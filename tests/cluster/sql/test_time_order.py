@@ -101,7 +101,7 @@ class Listing(_Query):
     """A query over fake partitions, whose requests are answered from lists in memory."""
 
     def __init__(self, partitions):
-        super().__init__(SimpleNamespace(partitions=len(partitions)), None)
+        super().__init__(SimpleNamespace(partitions=len(partitions)), None, catalog=None, cluster=None, workers=None)
         self.rows = partitions
 
     def _older(self, asked):

@@ -137,8 +137,8 @@ def _silent_node(
 
 
 def count_active_machines(nodes: Iterable[pb.ClusterNode]) -> int:
-    """Return how many replicas of a partition these nodes can hold. Earlier releases report no machine."""
-    return len({node.machine or node.name for node in nodes if node.state == pb.ClusterNode.ACTIVE})
+    """Return how many replicas of a partition these nodes can hold."""
+    return len({node.machine for node in nodes if node.state == pb.ClusterNode.ACTIVE})
 
 
 def _other_active_machines(status: pb.ClusterStatus, node: pb.ClusterNode) -> int:

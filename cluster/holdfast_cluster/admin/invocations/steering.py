@@ -22,7 +22,7 @@ from holdfast_cluster.admin.audit import Audited, AuditLog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
 from holdfast_cluster.admin.jobs.actions import NEW_IDENTITY
-from holdfast_cluster.admin.leader_requests import STATUSES, EarlierRelease
+from holdfast_cluster.admin.leader_requests import STATUSES
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
@@ -254,8 +254,7 @@ async def _steer_wave(
     partition_of: Callable[[str], int],
     run_batch: Callable[[int, pb.SteerInvocationsRequest], Awaitable[pb.SteerInvocationsResponse]],
 ) -> dict[str, pb.SteeredInvocation]:
-    """Run one wave in all partitions at once. The result leaves out malformed ids, and the ids of partitions whose
-    leader runs a release that only takes one invocation at a time."""
+    """Run one wave in all partitions at once. The result leaves out malformed ids."""
     found: dict[str, pb.SteeredInvocation] = {}
 
     async def in_partition(partition: int, ids: list[str]) -> None:
@@ -263,8 +262,6 @@ async def _steer_wave(
             batch = pb.SteerInvocationsRequest(method=method, ids=ids[start : start + BATCH_SIZE], wave=wave)
             try:
                 found.update(zip(batch.ids, (await run_batch(partition, batch)).invocations, strict=True))
-            except EarlierRelease:
-                return
             except AdminError as error:
                 found.update(dict.fromkeys(ids[start:], _refused(error)))
                 return

@@ -293,7 +293,7 @@ def _fields(deployment: pb.Deployment) -> _DeploymentFields:
 def _services_of(
     request: RestRequest, deployment: pb.Deployment, services: Iterable[pb.Service]
 ) -> list[ServiceDocument]:
-    """Describe a deployment's services. A leader of an earlier release sends only their names and revisions."""
+    """Describe a deployment's services. While this node's catalog lags, only their names and revisions are known."""
     known = {each.manifest.name: each for each in services}
     return [
         service_document(request, known[each.name])

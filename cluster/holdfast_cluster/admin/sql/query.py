@@ -7,9 +7,6 @@
 
 The event loop only opens views and carries messages. A partition that does not respond in time is omitted, and the
 result reports it as missing.
-
-A view is a read-only handle on one partition's tables, which one thread uses at a time. The catalog is the node's list
-of deployed services and limit rules. A scope is a namespace for the keys of objects and workflows.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from itertools import chain, groupby, islice
@@ -29,25 +26,27 @@ import msgspec
 
 from holdfast_cluster.admin import sole_namespace
 from holdfast_cluster.admin.node_core import NodeCore
-from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.sql.callers import Fetch, with_callers
+from holdfast_cluster.admin.sql.cluster_tables import CLUSTER_TABLES, ClusterTables
 from holdfast_cluster.admin.sql.columns import (
-    COLUMNS,
     INVOCATIONS,
-    OWNER,
     ROW_COUNT,
     QueryError,
     QueryLimitExceeded,
     Result,
     Row,
-    Value,
 )
 from holdfast_cluster.admin.sql.namespaces import NamespaceView
+from holdfast_cluster.admin.sql.partition_reader import (
+    QUERIES_MAX,
+    REMOTE_ROWS_MAX,
+    PartitionReader,
+)
 from holdfast_cluster.admin.sql.scan.pages import ID_COLUMNS, Filter, Page, Scan, lookup_of, read_page
 from holdfast_cluster.admin.sql.scan.rows import ROWS
 from holdfast_cluster.admin.sql.scan.table import PartitionView
 from holdfast_cluster.admin.sql.scan.time_order import TimeOrderPage, TimeOrderRequest, read_time_order_page
-from holdfast_cluster.admin.sql.scan.values import id_text, signed, time_text
+from holdfast_cluster.admin.sql.scan.values import id_text
 from holdfast_cluster.admin.sql.visibility import Visibility
 from holdfast_cluster.core.routing.admin_error import (
     AdminError,
@@ -57,39 +56,20 @@ from holdfast_cluster.core.routing.admin_error import (
     Unavailable,
 )
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import format_rate
-from holdfast_partition_processor.endpoints.http.uri import as_uri
-from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
-from holdfast_partition_processor.model.flow import SCOPE
+from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.scope import split as split_scope
-from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.namespaces import DEFAULT, local_name, qualify
-from holdfast_proto.version import VERSION
+from holdfast_proto.namespaces import DEFAULT, local_name
 
 logger = logging.getLogger(__name__)
 
-READ_ROWS = NodeMethod("ReadRows", as_msgpack(tuple[int, Scan]), as_msgpack(Page))
-NEWEST_INVOCATIONS = NodeMethod(
-    "NewestInvocations", as_msgpack(tuple[int, int]), as_msgpack(tuple[int, list[Creation]])
-)
-OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
-UNKNOWN_COLUMNS = "this release does not know all columns"
-"""The prefix of the error with which nodes of all releases refuse such a scan. Nodes match it, so it is fixed."""
 SECONDS_MAX = 15.0
-QUERIES_MAX = 2
-"""The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
 WAITING_MAX = 16
 REMOTE_ROWS_FIRST = 1_000
-REMOTE_ROWS_MAX = 20_000
-RESPONSE_SECONDS_MAX = 5.0
-"""How long to wait for a partition's leader to respond, including an election."""
 
 RECENT_PER_PARTITION = 500
 """The number of recent invocations requested from each partition, which is usually enough for one page."""
@@ -118,27 +98,21 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Queries:
-    """Runs this node's SQL queries, and serves rows to the queries of other nodes."""
+    """Runs this node's SQL queries, a limited number at a time."""
 
     def __init__(
         self,
         node: NodeCore,
-        cluster: Callable[[], Awaitable[pb.ClusterStatus]],
-        workers: Callable[[], Awaitable[pb.ListWorkersResponse]],
+        cluster: Callable[[], Coroutine[Any, Any, pb.ClusterStatus]],
+        workers: Callable[[], Coroutine[Any, Any, pb.ListWorkersResponse]],
         protocol_max: int = PROTOCOL_VERSION_MAX,
     ) -> None:
         self._workers = workers
         self._node = node
-        self._protocol_max = protocol_max
+        self._reader = PartitionReader(node, protocol_max)
         self._cluster = cluster
         self._threads = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="query")
-        self._peer_threads = ThreadPoolExecutor(QUERIES_MAX, thread_name_prefix="rows")
-        """Threads for other nodes' requests. With one shared pool, two nodes could deadlock."""
         self._running = 0
-        node.methods.serve(NEWEST_INVOCATIONS, self.serve_newest)
-        # Pages are large, so their handlers encode them in the thread that reads them.
-        node.methods.serve_encoded(READ_ROWS, self.serve_rows)
-        node.methods.serve_encoded(OLDER_INVOCATIONS, self.serve_older)
 
     async def run(
         self, statement: str, encode: Callable[[Answer], T], caller: Caller, *, seconds_max: float = SECONDS_MAX
@@ -154,7 +128,13 @@ class Queries:
     ) -> T:
         if self._running >= QUERIES_MAX + WAITING_MAX:
             raise ResourceExhausted(f"{self._running} queries are already in progress; try again later")
-        query = _Query(self, asyncio.get_running_loop())
+        query = _Query(
+            self._reader,
+            asyncio.get_running_loop(),
+            catalog=self._node.deployments.current,
+            cluster=self._cluster,
+            workers=self._workers,
+        )
         self._running += 1
         try:
             await query.open_in_advance(statement)
@@ -178,127 +158,13 @@ class Queries:
 
         return await self.run(request.statement, encoded, caller)
 
-    async def serve_rows(self, request: bytes) -> bytes:
-        """Handle READ_ROWS for a partition that this node leads. Raises InvalidRequest or NotPartitionLeader."""
-        try:
-            number, scan = READ_ROWS.request.decode(request)
-            known = (
-                {column.name for column in COLUMNS[scan.table]} | {ROW_COUNT, OWNER} if scan.table in ROWS else set()
-            )
-        except msgspec.DecodeError as error:
-            raise InvalidRequest(
-                f"cannot decode the scan request, which may be from another release: {error}"
-            ) from None
-        if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
-            raise InvalidRequest(f"{UNKNOWN_COLUMNS} of {scan.table[:80]}")
-        part = await self.open(number, scan)
-        return await read_in_thread(
-            part.view, lambda: READ_ROWS.response.encode(read_page(part, scan)), self._peer_threads
-        )
-
-    async def serve_newest(self, request: tuple[int, int]) -> tuple[int, list[Creation]]:
-        """Handle NEWEST_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
-        number, limit = request
-        await self._confirmed(number)
-        return self._node.stalled[number].recent.newest(limit)
-
-    async def serve_older(self, request: bytes) -> bytes:
-        """Handle OLDER_INVOCATIONS for a partition that this node leads. Raises NotPartitionLeader."""
-        number, decoded = OLDER_INVOCATIONS.request.decode(request)
-        part = await self.open(number)
-        return await read_in_thread(
-            part.view,
-            lambda: OLDER_INVOCATIONS.response.encode(read_time_order_page(part, decoded)),
-            self._peer_threads,
-        )
-
-    async def fetch_remote_older(self, number: int, request: TimeOrderRequest) -> TimeOrderPage:
-        """Send OLDER_INVOCATIONS to a partition's leader. Raises AdminError."""
-        return await OLDER_INVOCATIONS.at_leader(
-            self._node.router, number, (number, request), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
-        )
-
-    async def newest(self, limit: int) -> tuple[int, set[Creation]]:
-        """Return a time, and recent invocations of all partitions that are complete after it. Raises AdminError."""
-
-        async def of(number: int) -> tuple[int, list[Creation]]:
-            if self.leads(number):
-                await self._confirmed(number)
-                return self._node.stalled[number].recent.newest(limit)
-            return await NEWEST_INVOCATIONS.at_leader(
-                self._node.router, number, (number, limit), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
-            )
-
-        if not self._node.router.ready:
-            raise Unavailable("a partition has no leader")  # The scan that follows waits for the leader.
-        parts = await asyncio.gather(*map(of, range(self.partitions)))
-        return max(since for since, _ in parts), {created for _, found in parts for created in found}
-
-    async def open(self, number: int, scan: Scan | None = None) -> PartitionView:
-        """Open a view of a partition that this node leads. The caller must close it. Raises NotPartitionLeader."""
-        processor, node = await self._confirmed(number), self._node
-        after_ms = None if scan is None else lookup_of(scan.filters).after_ms
-        invoker = node.invokers.get(number)
-        attempt = _no_attempt if invoker is None else invoker.attempt
-        view = await processor.view()
-        newest = None if after_ms is None else node.stalled[number].recent.after(after_ms)
-        return PartitionView(number, view, attempt, node.catalog, VERSION, newest, self._protocol_max)
-
-    async def _confirmed(self, number: int) -> PartitionProcessor:
-        """Return the partition's processor once its tables hold every acknowledged write. Raises NotPartitionLeader."""
-        processor = self._node.processors.get(number)
-        if processor is None:
-            raise NotPartitionLeader(NotLeader(number, None))
-        confirmed: asyncio.Future[LogError | None] = asyncio.get_running_loop().create_future()
-        try:
-            processor.confirm(lambda error: None if confirmed.done() else confirmed.set_result(error))
-            error = await confirmed
-        except NotLeader as not_leader:
-            error = not_leader
-        if isinstance(error, NotLeader):
-            raise NotPartitionLeader(error)
-        if error is not None:
-            raise Unavailable(str(error))
-        return processor
-
-    def leads(self, number: int) -> bool:
-        processor = self._node.processors.get(number)
-        return processor is not None and processor.is_leading
-
-    async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
-        """Fetch a page from a partition's leader. Raises AdminError."""
-        try:
-            return await self._read_rows(number, scan)
-        except InvalidRequest as error:
-            if OWNER not in scan.columns or not error.message.startswith(UNKNOWN_COLUMNS):
-                raise
-        # The leader runs a release without namespaces, so all rows belong to the default one.
-        at, known = scan.columns.index(OWNER), tuple(name for name in scan.columns if name != OWNER)
-        page = await self._read_rows(number, msgspec.structs.replace(scan, columns=known))
-        return Page([(*row[:at], DEFAULT, *row[at:]) for row in page.rows], page.next)
-
-    async def _read_rows(self, number: int, scan: Scan) -> Page:
-        return await READ_ROWS.at_leader(
-            self._node.router, number, (number, scan), waits_for_majority=False, seconds_max=RESPONSE_SECONDS_MAX
-        )
-
-    async def cluster(self) -> pb.ClusterStatus:
-        return await self._cluster()
-
-    async def workers(self) -> pb.ListWorkersResponse:
-        return await self._workers()
-
     @property
     def catalog(self) -> Catalog:
         return self._node.catalog
 
-    @property
-    def partitions(self) -> int:
-        return self._node.router.partitions
-
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
-        self._peer_threads.shutdown(wait=False, cancel_futures=True)
+        self._reader.close()
 
 
 def _is_bound(item: Filter) -> bool:
@@ -307,15 +173,22 @@ def _is_bound(item: Filter) -> bool:
     return bounds.after_ms is not None or bounds.before_ms is not None
 
 
-def _no_attempt(_: bytes) -> None:
-    return None
-
-
 class _Query:
     """The execution of one statement, in a worker thread."""
 
-    def __init__(self, queries: Queries, loop: asyncio.AbstractEventLoop) -> None:
-        self._queries = queries
+    def __init__(
+        self,
+        reader: PartitionReader,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        catalog: Callable[[], Catalog],
+        cluster: Callable[[], Coroutine[Any, Any, pb.ClusterStatus]],
+        workers: Callable[[], Coroutine[Any, Any, pb.ListWorkersResponse]],
+    ) -> None:
+        self._reader = reader
+        self._catalog = catalog
+        self._cluster = cluster
+        self._workers = workers
         self._loop = loop
         self._missing: dict[int, str] = {}
         self._deadline = 0.0
@@ -330,10 +203,10 @@ class _Query:
         if len(named) != 1:
             return
         try:
-            number = partition_of_id(decode_invocation_id(named.pop()), self._queries.partitions)
-            if self._queries.leads(number):
+            number = partition_of_id(decode_invocation_id(named.pop()), self._reader.partitions)
+            if self._reader.leads(number):
                 async with asyncio.timeout(OPEN_SECONDS_MAX):
-                    self._opened[number] = await self._queries.open(number)
+                    self._opened[number] = await self._reader.open(number)
                 self._loop.call_later(OPEN_SECONDS_MAX, self.close)
         except (MalformedIdentifier, AdminError, TimeoutError):
             return  # The scan reports the error.
@@ -360,7 +233,7 @@ class _Query:
         else:
             fetch = NamespaceView(fetch, caller).rows_without_namespaces
         if caller.is_restricted:
-            registered = {local_name(each) for each in self._queries.catalog.services if caller.covers(each)}
+            registered = {local_name(each) for each in self._catalog().services if caller.covers(each)}
             view = Visibility(fetch, msgspec.structs.replace(caller, namespace=DEFAULT), registered)  # Names are local.
             fetch, views = view.visible_rows, [view, *views]
         newest = partial(self._newest_visible, views) if views else self._newest
@@ -404,14 +277,14 @@ class _Query:
         """Seek past ``skipped`` invocations. Return the request to continue with, and how many rows remain to skip."""
         parts = self._older(msgspec.structs.replace(request, count=0, every=SEEK_STEP))
         marks = sorted(chain.from_iterable(each.marks for each in parts), reverse=True)
-        place = min(skipped // SEEK_STEP - self._queries.partitions, len(marks))
+        place = min(skipped // SEEK_STEP - self._reader.partitions, len(marks))
         start, left = request, skipped
         if place > 0:
             start = msgspec.structs.replace(
                 request, before_ms=marks[place - 1] + 1, count=0, until_ms=request.before_ms
             )
             left = max(0, skipped - sum(each.later for each in self._older(start)))
-        return msgspec.structs.replace(start, count=OLDER_COUNT_FIRST + left // self._queries.partitions), left
+        return msgspec.structs.replace(start, count=OLDER_COUNT_FIRST + left // self._reader.partitions), left
 
     def _ids(self, request: TimeOrderRequest, after_ms: int) -> Iterator[str]:
         """Yield ids in the requested order. A ``count`` of 0 starts with the leaders' recent invocations."""
@@ -427,8 +300,8 @@ class _Query:
                         {one for each in parts for one in each.created},
                     )
                 else:
-                    few = 1 + RECENT_FILTERED // self._queries.partitions if request.filters else RECENT_PER_PARTITION
-                    since_ms, found = self._await(self._queries.newest(few))
+                    few = 1 + RECENT_FILTERED // self._reader.partitions if request.filters else RECENT_PER_PARTITION
+                    since_ms, found = self._await(self._reader.newest(few))
             except AdminError:
                 raise FullSortRequired from None
             start_ms = max(since_ms, after_ms)
@@ -444,11 +317,11 @@ class _Query:
     def _older(self, request: TimeOrderRequest) -> list[TimeOrderPage]:
         """Send the request to every partition and return the pages. Raises AdminError."""
         local, remote = [], []
-        for number in range(self._queries.partitions):
-            if self._queries.leads(number):
+        for number in range(self._reader.partitions):
+            if self._reader.leads(number):
                 local.append(number)
             else:
-                work = self._queries.fetch_remote_older(number, request)
+                work = self._reader.fetch_remote_older(number, request)
                 remote.append(asyncio.run_coroutine_threadsafe(work, self._loop))
         parts = []
         for number in local:
@@ -462,15 +335,15 @@ class _Query:
 
     def _fetch(self, table: str, columns: tuple[str, ...], filters: tuple[Filter, ...]) -> Iterator[Sequence[Row]]:
         if table not in ROWS:
-            named = _GLOBAL.get(table)
-            rows = () if named is None else named(self)
+            named = CLUSTER_TABLES.get(table)
+            rows = () if named is None else named(self._cluster_tables())
             yield [tuple([row.get(name, 1 if name == ROW_COUNT else None) for name in columns]) for row in rows]
             return
         scan = Scan(table, columns, filters)
         local, remote = [], {}
         scans = self._scans(scan)
         for number, partition_scan in scans.items():
-            if self._queries.leads(number):
+            if self._reader.leads(number):
                 local.append(number)
             else:
                 remote[number] = self._request_page(number, partition_scan)
@@ -479,9 +352,14 @@ class _Query:
         for number, first in remote.items():
             yield from self._remote_rows(number, scans[number], first)
 
+    def _cluster_tables(self) -> ClusterTables:
+        return ClusterTables(
+            self._catalog(), lambda: self._await(self._cluster()), lambda: self._await(self._workers()), self._missing
+        )
+
     def _scans(self, scan: Scan) -> dict[int, Scan]:
         """Return a scan for each partition that may hold matching rows. Each gets only its own ids."""
-        found, count = lookup_of(scan.filters), self._queries.partitions
+        found, count = lookup_of(scan.filters), self._reader.partitions
         if found.ids is not None:
             own: dict[int, list[str]] = {}
             for invocation_id in found.ids:
@@ -545,14 +423,14 @@ class _Query:
     def _request_page(self, number: int, scan: Scan) -> Future[Page]:
         rows_max = REMOTE_ROWS_FIRST if scan.start is None else REMOTE_ROWS_MAX
         limited = msgspec.structs.replace(scan, rows_max=rows_max)
-        return asyncio.run_coroutine_threadsafe(self._queries.fetch_remote_page(number, limited), self._loop)
+        return asyncio.run_coroutine_threadsafe(self._reader.fetch_remote_page(number, limited), self._loop)
 
     def _open(self, number: int, scan: Scan | None = None) -> PartitionView:
         """Open a view from the query's thread. Raises AdminError.
 
         A view that arrives after the deadline is closed, because an open view prevents closing the tables.
         """
-        request = asyncio.run_coroutine_threadsafe(self._queries.open(number, scan), self._loop)
+        request = asyncio.run_coroutine_threadsafe(self._reader.open(number, scan), self._loop)
         try:
             return request.result(max(0.1, self._deadline - time.monotonic()))
         except TimeoutError:
@@ -568,148 +446,8 @@ class _Query:
         except TimeoutError:
             raise Unavailable("the cluster did not answer in time") from None
 
-    # ------------------------------------------------------------ tables that need no partition scan
-
-    def services(self) -> Iterator[dict[str, Value]]:
-        for name, registered in self._queries.catalog.services.items():
-            handlers = registered.service.handlers
-            private = [self._queries.catalog.resolve(name, item.name).settings.ingress_private for item in handlers]
-            yield {
-                "name": name,
-                "revision": registered.revision,
-                "public": not (private and all(private)),
-                "ty": registered.service.type.name.lower(),
-                "deployment_id": registered.deployment.id,
-            }
-
-    def deployments(self) -> Iterator[dict[str, Value]]:
-        for item in self._queries.catalog.deployments.values():
-            yield {
-                OWNER: qualify(item.namespace, item.id),
-                "id": item.id,
-                "ty": "http",
-                "endpoint": as_uri(item.address),
-                "created_at": time_text(item.created_at_ms),
-                "min_service_protocol_version": item.min_protocol_version,
-                "max_service_protocol_version": item.max_protocol_version,
-                "services": msgspec.json.encode([service.name for service in item.services]).decode(),
-            }
-
-    def limit_rules(self) -> Iterator[dict[str, Value]]:
-        for pattern, rule in self._queries.catalog.flows.rules.items():
-            yield {
-                "pattern": pattern,
-                "at_once": rule.limit.at_once,
-                "rate": format_rate(rule.limit) or None,
-                "burst": rule.limit.burst or None,
-                "description": rule.description or None,
-                "disabled": rule.disabled,
-                "version": rule.version,
-                "modified_at": time_text(rule.modified_ms),
-            }
-
-    def rules_for_scopes(self) -> Iterator[dict[str, Value]]:
-        """Yield the limit rules for scopes, in the form of Restate's ``sys_rules``."""
-        for rule in self.limit_rules():
-            pattern = local_name(str(rule["pattern"]))
-            if pattern.startswith(SCOPE):
-                shown = {"pattern": pattern.removeprefix(SCOPE), "concurrency": rule["at_once"]}
-                yield rule | shown | {"last_modified": rule["modified_at"], OWNER: rule["pattern"]}
-
-    def nodes(self) -> Iterator[dict[str, Value]]:
-        for node in self._await(self._queries.cluster()).nodes:
-            yield {
-                "name": node.name,
-                "state": pb.ClusterNode.State.Name(node.state).lower(),
-                "alive": node.alive,
-                "since": time_text(node.since_ms),
-                "zone": node.zone,
-                "fabric_address": node.fabric_address,
-                "http_address": node.http_address,
-                "grpc_address": node.grpc_address,
-                "admin_address": node.admin_address,
-                "leads": node.leads,
-                "keeps": node.keeps,
-            }
-
-    def queues(self) -> Iterator[dict[str, Value]]:
-        response = self._await(self._queries.workers())
-        if response.silent_nodes:
-            for partition in self._await(self._queries.cluster()).partitions:
-                if partition.leader in ("", *response.silent_nodes):
-                    self._missing[partition.partition] = "its leader did not report its queues"
-        for queue in response.queues:
-            yield {
-                "service": queue.service,
-                "deployment_id": queue.deployment_id or None,
-                "version": queue.version or None,
-                "length": queue.length,
-                "oldest_at": time_text(queue.oldest_at_ms),
-                "reason": queue.reason,
-                **_capacity_columns(queue),
-            }
-
-    def versions(self) -> Iterator[dict[str, Value]]:
-        for version in self._await(self._queries.workers()).versions:
-            yield {
-                "version": version.version,
-                "deployment_id": version.deployment.id,
-                "state": version.state,
-                "share": version.share,
-                "ramp": version.ramp,
-                "rolled_back_to": version.rolled_back_to,
-                "workers": len(version.workers),
-                "created_at": time_text(version.deployment.created_at_ms),
-                "vacant_since": time_text(version.vacant_since_ms) if version.vacant_since_ms else None,
-            }
-
-    def workers(self) -> Iterator[dict[str, Value]]:
-        for version in self._await(self._queries.workers()).versions:
-            for worker in version.workers:
-                yield {
-                    "name": worker.name,
-                    "version": version.version,
-                    "deployment_id": version.deployment.id,
-                    "sdk": worker.sdk,
-                    "state": "stalled" if worker.stalled else "draining" if worker.draining else "up",
-                    "connected_at": time_text(worker.connected_at_ms),
-                    "attempts": worker.attempts,
-                    **_capacity_columns(worker),
-                }
-
-    def led_partitions(self) -> Iterator[dict[str, Value]]:
-        for item in self._await(self._queries.cluster()).partitions:
-            yield {
-                "partition": item.partition,
-                "leader": item.leader or None,
-                "term": signed(item.term),
-                "last_index": signed(item.last_index),
-                "running_invocations": item.running_invocations,
-                "replicas": msgspec.json.encode([replica.node for replica in item.replicas]).decode(),
-                "going_on": item.going_on or None,
-            }
-
-
-def _capacity_columns(reported: pb.Queue | pb.Worker) -> dict[str, Value]:
-    if not reported.HasField("capacity"):
-        return {"capacity": None, "free_capacity": None}
-    return {"capacity": reported.capacity, "free_capacity": reported.free_capacity}
-
 
 def _close_late(opened: Future[PartitionView]) -> None:
     """Close a view that arrived too late. Runs on the event loop."""
     if not opened.cancelled() and opened.exception() is None:
         opened.result().view.close()
-
-
-_GLOBAL: dict[str, Callable[[_Query], Iterator[dict[str, Value]]]] = {
-    "sys_service": _Query.services,
-    "sys_deployment": _Query.deployments,
-    "limit_rules": _Query.limit_rules,
-    "sys_rules": _Query.rules_for_scopes,
-    "nodes": _Query.nodes,
-    "queues": _Query.queues,
-    "versions": _Query.versions,
-    "workers": _Query.workers,
-    "partitions": _Query.led_partitions,
-}

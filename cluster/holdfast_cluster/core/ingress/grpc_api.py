@@ -332,7 +332,7 @@ class StreamCall(CallRequest):
     """One call of an InvokeStream RPC. The client matches the response to its request by ``correlation_id``."""
 
     def __init__(self, stream: _InvokeStream, correlation_id: int) -> None:
-        super().__init__(stream.ingress)
+        super().__init__(stream.ingress.requests)
         self.stream = stream
         self.correlation_id = correlation_id
 
@@ -352,7 +352,7 @@ class FutureCall(CallRequest):
     """A unary Invoke or Attach RPC, whose response or error is set on ``future``."""
 
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.InvokeResponse]) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.future = future
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
@@ -376,7 +376,7 @@ class FutureSend(SendRequest):
     """A unary Send RPC, whose response or error is set on ``future``."""
 
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.SendResponse]) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.future = future
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
@@ -392,7 +392,7 @@ class FutureSignal(SignalRequest):
     """A unary RPC that signals or cancels an invocation or completes an awakeable. Its outcome is set on ``future``."""
 
     def __init__(self, ingress: Ingress, future: asyncio.Future[pb.CompletionResponse]) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.future = future
 
     def on_accepted(self) -> None:
@@ -406,7 +406,7 @@ class FuturePublish(PublishRequest):
     """A unary RPC that publishes an event. Its outcome is set on ``future``."""
 
     def __init__(self, ingress: Ingress, event: Event, future: asyncio.Future[pb.PublishResponse]) -> None:
-        super().__init__(ingress, event)
+        super().__init__(ingress.requests, event)
         self.future = future
 
     def on_published(self, receipt: Receipt) -> None:

@@ -50,7 +50,7 @@ from holdfast_cluster.core.ingress.publishing import Event, PublishRequest
 from holdfast_cluster.core.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
 from holdfast_cluster.core.ingress.stream_reading import ENDED, EventStream
 from holdfast_cluster.core.ingress.stream_urls import StreamUrls, in_namespace_of_url
-from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
+from holdfast_cluster.core.routing.ingress_error import IngressError, Unregistered, bad_request
 from holdfast_cluster.core.routing.messages import Accepted, Answer, Want
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.guards import http_caller
@@ -384,7 +384,7 @@ class HttpCall(CallRequest):
     """An HTTP request that responds with an invocation's result."""
 
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
-        self.ingress = ingress  # inlines `IngressRequest.__init__` to save a call
+        self.outstanding = ingress.requests  # inlines `IngressRequest.__init__` to save a call
         self.responder = responder
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
@@ -424,17 +424,13 @@ class HttpStatus(IngressRequest):
     """A request to the ``status`` route, which returns whether an invocation is created, started or completed."""
 
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.responder = responder
 
     def on_answer(self, answer: Answer) -> None:
         assert isinstance(answer, Accepted), answer
-        if answer.stage:
-            head = b"x-restate-id: %b\r\n" % encode_invocation_id(self.id).encode()
-            _respond_json(self.responder, 200, {"stage": answer.stage}, head)
-        else:
-            older = "the partition's leader runs an older release, which does not report the status"
-            self.on_refused(IngressError(503, older, retry_after_seconds=RETRY_SECONDS))
+        head = b"x-restate-id: %b\r\n" % encode_invocation_id(self.id).encode()
+        _respond_json(self.responder, 200, {"stage": answer.stage}, head)
 
     def on_refused(self, error: IngressError) -> None:
         refuse(self.responder, error, "ingress")
@@ -444,7 +440,7 @@ class HttpLookUp(IngressRequest):
     """A request to the ``lookup`` route, which returns the id for a workflow key or an idempotency key."""
 
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.responder = responder
 
     def on_answer(self, answer: Answer) -> None:
@@ -471,7 +467,7 @@ class HttpSend(SendRequest):
 
     def __init__(self, ingress: Ingress, responder: Responder, now_ms: int = 0) -> None:
         """``now_ms`` is the execution time to report for a send with a delay of zero, and otherwise 0."""
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.responder = responder
         self.now_ms = now_ms
 
@@ -491,7 +487,7 @@ class HttpSignal(SignalRequest):
     """An HTTP request that sends a signal or completes an awakeable, and responds with 202 once that is durable."""
 
     def __init__(self, ingress: Ingress, responder: Responder) -> None:
-        self.ingress = ingress  # inlines `IngressRequest.__init__` to save a call
+        self.outstanding = ingress.requests  # inlines `IngressRequest.__init__` to save a call
         self.responder = responder
 
     def on_accepted(self) -> None:
@@ -505,7 +501,7 @@ class HttpPublish(PublishRequest):
     """An HTTP request that publishes an event, and responds with 202 and its receipt once that is durable."""
 
     def __init__(self, ingress: Ingress, event: Event, responder: Responder) -> None:
-        super().__init__(ingress, event)
+        super().__init__(ingress.requests, event)
         self.responder = responder
 
     def on_published(self, receipt: Receipt) -> None:

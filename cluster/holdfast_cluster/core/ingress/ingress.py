@@ -23,7 +23,6 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.ingress.id_generator import UNIQUE, IdGenerator
-from holdfast_cluster.core.ingress.latency import IngressLatency
 from holdfast_cluster.core.ingress.partition_rotation import PartitionRotation
 from holdfast_cluster.core.ingress.payloads import (
     ATTRIBUTES_HEADER,
@@ -35,12 +34,19 @@ from holdfast_cluster.core.ingress.payloads import (
     start_input,
 )
 from holdfast_cluster.core.ingress.publishing import Event, PublishRequest, command_for
-from holdfast_cluster.core.ingress.requests import CallRequest, IngressRequest, SendRequest, SignalRequest
+from holdfast_cluster.core.ingress.requests import (
+    CallRequest,
+    IngressRequest,
+    OutstandingRequests,
+    SendRequest,
+    SignalRequest,
+    no_leader,
+)
 from holdfast_cluster.core.ingress.service_check import ServiceCheck
 from holdfast_cluster.core.ingress.spans import IngressTracing
 from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
-from holdfast_cluster.core.routing.local_leader import is_private, refusal
+from holdfast_cluster.core.routing.local_leader import is_private
 from holdfast_cluster.core.routing.messages import (
     Attach,
     Question,
@@ -54,7 +60,6 @@ from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_log.runtime.latency import LatencyCounts
-from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import (
     Catalog,
     CatalogError,
@@ -71,7 +76,6 @@ from holdfast_partition_processor.model.command import (
     HandlerType,
     Invoke,
     NotifySignal,
-    PublishEvent,
     ResolvedCall,
     ServiceType,
     Target,
@@ -102,22 +106,14 @@ from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
 from holdfast_proto.workflow_messages import START_HEADER
 
-SWEEP_SECONDS = 1.0
-"""Interval at which the deadlines of all requests are checked."""
 LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
 
-RESUBMIT_SECONDS_MAX = 60.0
-"""Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
-twice, so the request only attaches to it.
-"""
 RETENTION_MS_MIN = 2 * 60_000
 """Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
 
 CATCH_UP_SECONDS_MAX = 10.0
 """Time for which an event waits until partition 0 has confirmed the catalog, and with it the subscribers."""
-FULL_SECONDS_MAX = 5.0
-"""Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
 BODY_HELD_BYTES_MAX = 256 * 1024
 """Largest body that is held until the result arrives, in case the leader vanishes. A larger call is sent first and then
 attached to, so that the bodies of slow handlers don't fill the memory.
@@ -163,7 +159,7 @@ class Callee(msgspec.Struct, frozen=True):
 
 
 class Ingress:
-    """Starts invocations for clients and tracks their outstanding requests."""
+    """Starts invocations for clients, and asks about existing ones."""
 
     def __init__(
         self,
@@ -186,47 +182,42 @@ class Ingress:
         self._tracing = tracing
         self.options = options or IngressOptions()
         self.clock_ms = clock_ms
-        self.closing = False
-        self.latency = IngressLatency()
+        self.requests = OutstandingRequests(
+            router,
+            catalog,
+            count_max=self.options.requests_outstanding_max,
+            seconds_max=self.options.request_seconds_max,
+        )
         self.router = router
         self._catalog = catalog
         self._catch_up = catch_up
         self._new_id = IdGenerator(clock_ms)
         self._last_stamp = Stamp(origin=-1 - int.from_bytes(os.urandom(7)), at_ms=0, number=0)
-        self._call_partitions = PartitionRotation(router, lambda: len(self._outstanding) < LOCAL_REQUESTS_MAX)
+        self._call_partitions = PartitionRotation(router, lambda: len(self.requests.waiting) < LOCAL_REQUESTS_MAX)
         # This node can't know how many of its sends are still running.
         self._send_partitions = PartitionRotation(router)
         self._callees: dict[tuple[str, str, bool], Callee] = {}
         self._callees_of: Catalog | None = None
-        self._outstanding: dict[IngressRequest, None] = {}  # ordered by start time, and so by deadline
         self._loop = asyncio.get_running_loop()
-        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
 
     @property
     def ready(self) -> bool:
-        return self.router.ready and not self.closing
+        return self.router.ready and not self.requests.closing
 
     @property
     def outstanding(self) -> int:
-        return len(self._outstanding)
+        return len(self.requests.waiting)
 
     @property
     def catalog(self) -> Catalog:
         return self._catalog()
 
     def close(self) -> None:
-        """Stop accepting requests, and refuse the outstanding ones with a retryable error."""
-        self.closing = True
-        self._sweeper.cancel()
-        for request in list(self._outstanding):
-            request.refuse(IngressError(
-                503, "the node is stopping; the invocation continues", retry_after_seconds=RETRY_SECONDS,
-                invocation_id=request.id,
-            ))  # fmt: skip
+        self.requests.close()
 
     def not_ready(self) -> IngressError:
         """Return the 503 error that explains why this node can't serve requests."""
-        if self.closing:
+        if self.requests.closing:
             return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
         return IngressError(
             503, "this node does not reach a leader of every partition: it is starting, or cut off from other nodes",
@@ -281,7 +272,7 @@ class Ingress:
         resolved = catalog.resolve(service, handler)
         call = catalog.call(service, handler, key, None, as_restate)
         may_exist = call.target.type is HandlerType.WORKFLOW_RUN
-        latency = self.latency.of(service, handler)
+        latency = self.requests.latency.of(service, handler)
         allowed_secrets = secrets_allowed_by(resolved.service.metadata, resolved.handler.metadata)
         answer = response_type(resolved.handler.output)
         return Callee(resolved, call, answer, f"{service}/{handler}", may_exist, latency, allowed_secrets, as_restate)
@@ -356,16 +347,16 @@ class Ingress:
         request.latency = callee.latency
         fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
         command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh)
-        self._prepare(request, command.id)
+        self.requests.prepare(request, command.id)
         keyed = idempotency_key is not None or callee.may_exist
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
-            self._ask(request, StartSend(command))  # The request attaches afterwards; see `CallRequest`.
+            self.requests.ask(request, StartSend(command))  # The request attaches afterwards; see `CallRequest`.
         elif not keyed and (leader := self.router.local(request.partition)) is not None:
             request.question = StartCall(command)
-            self._outstanding[request] = None
+            self.requests.waiting[request] = None
             leader.call(request, command)
         else:
-            self._ask(request, StartCall(command))
+            self.requests.ask(request, StartCall(command))
 
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
@@ -380,8 +371,8 @@ class Ingress:
         at = self.clock_ms() + delay_ms if delay_ms else 0
         fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
         command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh)
-        self._prepare(request, command.id)
-        self._ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
+        self.requests.prepare(request, command.id)
+        self.requests.ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
     def ingested(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, fresh: bytes,
@@ -410,28 +401,22 @@ class Ingress:
     def check_reachable(self, partition: int) -> None:
         """Raise IngressError if the partition has long had no leader, so that a producer resends to another node."""
         if self.router.is_leader_overdue(partition):
-            message = f"{_no_leader(partition)}: resend the records that were not acknowledged"
+            message = f"{no_leader(partition)}: resend the records that were not acknowledged"
             raise IngressError(503, message, retry_after_seconds=RETRY_SECONDS)
-
-    def accepted(self, request: CallRequest) -> None:
-        """Attach a call that was submitted as a send, now that it is durable."""
-        request.maybe_accepted = True
-        request.question = Attach(request.id)
-        self.router.ask(request)
 
     def attach(
         self, request: IngressRequest, invocation_id: bytes, want: Want = Want.RESULT, *, as_operator: bool = False,
         caller: Caller,
     ) -> None:  # fmt: skip
         """Pass an invocation's result to ``request``. Only an operator may name a private one. Raises IngressError."""
-        self._prepare(request, invocation_id)
+        self.requests.prepare(request, invocation_id)
         self._ask_for(
             caller, request, Attach(invocation_id, want, public_only=not as_operator, namespace=caller.namespace)
         )
 
     def read_stream(self, request: IngressRequest, invocation_id: bytes, offset: int, caller: Caller) -> None:
         """Pass the stream's items from ``offset`` on to ``request``, as soon as there are any. Raises IngressError."""
-        self._prepare(request, invocation_id)
+        self.requests.prepare(request, invocation_id)
         self._ask_for(caller, request, ReadStream(invocation_id, offset, public_only=True, namespace=caller.namespace))
 
     def complete_awakeable(
@@ -443,7 +428,7 @@ class Ingress:
         except MalformedIdentifier as error:
             raise bad_request(str(error)) from None
         notification = self._with_outcome(pb.Notification(signal_id=signal), value, reason)
-        self._prepare(request, invocation_id)
+        self.requests.prepare(request, invocation_id)
         self._ask_for(caller, request, Submit(NotifySignal(invocation_id, notification, namespace=caller.namespace)))
 
     def signal(
@@ -460,12 +445,12 @@ class Ingress:
         request.must_arrive = True
         # The id lets the next leader recognise the signal if it is sent again.
         sent_id = self._new_id()[UNIQUE] if idempotency_key is None else sha256(idempotency_key.encode()).digest()
-        self._prepare(request, invocation_id)
+        self.requests.prepare(request, invocation_id)
         signal = NotifySignal(invocation_id, notification, sent_id=sent_id, start=start, namespace=caller.namespace)
         if start is None:
             self._ask_for(caller, request, Submit(signal, public_only=not as_operator))
         else:  # The run may not exist, and `run_start` has checked that the caller may call it.
-            self._ask(request, Submit(signal))
+            self.requests.ask(request, Submit(signal))
 
     def run_start(self, workflow: str, key: str, headers: Callable[[Callee], bytes], caller: Caller | None) -> Invoke:
         """Return the call of the run that a signal or an update starts if its key has none. Raises IngressError.
@@ -482,7 +467,15 @@ class Ingress:
         if caller is not None:
             callee = callee.for_caller(caller)
         passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
-        start = self._command(callee, passed, content_type, body, None, 0, self._new_id(_REPLACED_PARTITION_KEY))
+        start = self._command(
+            callee,
+            passed,
+            content_type,
+            body,
+            idempotency_key=None,
+            execute_at_ms=0,
+            fresh=self._new_id(_REPLACED_PARTITION_KEY),
+        )
         if start.reruns_failed:
             raise bad_request(f"{START_HEADER} does not replace a run that has failed: send the run with rerun_failed")
         return start
@@ -492,18 +485,18 @@ class Ingress:
         event.check()
         if behind := self._behind(EVENTS_FORMAT):
             raise IngressError(503, f"events: {UpgradeIncomplete(behind)}")
-        self._prepare(request, topic_id(qualify(caller.namespace, event.name), event.key))
-        self._outstanding[request] = None
+        self.requests.prepare(request, topic_id(qualify(caller.namespace, event.name), event.key))
+        self.requests.waiting[request] = None
 
         def submit() -> None:
             overdue.cancel()
             if not request.settled:
                 try:
-                    self._ask(request, Submit(command_for(event, self._catalog(), caller, self._new_id())))
+                    self.requests.ask(request, Submit(command_for(event, self._catalog(), caller, self._new_id())))
                 except IngressError as error:
                     request.refuse(self.forbid(caller, error.message) if error.code == 403 else error)
 
-        overdue = self._loop.call_later(CATCH_UP_SECONDS_MAX, request.refuse, ingress_error.from_log(_no_leader(0)))
+        overdue = self._loop.call_later(CATCH_UP_SECONDS_MAX, request.refuse, ingress_error.from_log(no_leader(0)))
         if self.router.alone and self.router.ready:
             submit()
         else:
@@ -511,97 +504,21 @@ class Ingress:
 
     def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
-        self._prepare(request, invocation_id)
+        self.requests.prepare(request, invocation_id)
         self._ask_for(caller, request, Submit(Cancel(invocation_id, namespace=caller.namespace)))
 
-    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
-        """Return the response content type of the deployment that ran the handler, or else of the latest one."""
-        catalog = self._catalog()
-        try:
-            if deployment in catalog.deployments:
-                resolved = catalog.resolve_at(deployment, service, handler)
-            else:
-                resolved = catalog.resolve(service, handler)
-        except CatalogError:
-            return ResponseType()
-        return response_type(resolved.handler.output)
-
-    def resend(self, request: IngressRequest, error: LogError, maybe_accepted: bool) -> None:
-        """Retry a request whose leader stepped down or is full. With ``maybe_accepted`` it may have taken effect."""
-        request.maybe_accepted |= maybe_accepted
-        full_for_long = isinstance(error, LogFull) and time.monotonic() - request.started > FULL_SECONDS_MAX
-        if self.router.alone or full_for_long:
-            reported = (
-                ingress_error.lost(error, request.id) if request.maybe_accepted else ingress_error.from_log(error)
-            )
-            request.answered(refusal(reported))
-        else:
-            self.router.resend(request)
-
-    def may_resend(self, request: IngressRequest) -> bool:
-        """Return whether to resend a request. An old one must not restart an invocation that may have been purged."""
-        if time.monotonic() - request.started > RESUBMIT_SECONDS_MAX:
-            if isinstance(request.question, StartCall):
-                request.question = Attach(request.id)
-            elif isinstance(request.question, StartSend):
-                no_leader = NotLeader(request.partition, None)
-                request.refuse(ingress_error.lost(no_leader, request.id))
-                return False
-        return True
-
-    def on_leader_overdue(self, request: IngressRequest, maybe_accepted: bool) -> None:
-        """Send the client to another node after a long time without a leader.
-
-        This applies only if nothing was started, or if the request is safe to repeat. Other requests keep waiting.
-        """
-        error = _no_leader(request.partition)
-        if not maybe_accepted and not isinstance(request.question, Attach | ReadStream):
-            request.refuse(ingress_error.from_log(error))
-        elif _may_repeat(request):
-            request.refuse(ingress_error.lost(error, request.id))
-
-    # ------------------------------------------------------------ bookkeeping
-
-    def finished(self, request: IngressRequest) -> None:
-        """Stop tracking a settled request and record its latency."""
-        # All values are None, so this tests whether the request was outstanding.
-        if self._outstanding.pop(request, self) is None:
-            (request.latency or self.latency.other).observe(time.monotonic() - request.started)
-
-    def _check_capacity(self) -> None:
-        """Raise IngressError if the node is stopping or has too many outstanding requests."""
-        if self.closing:
-            raise IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
-        limit = self.options.requests_outstanding_max
-        if len(self._outstanding) >= limit:
-            raise IngressError(
-                429, f"{limit} requests wait on this node (ingress.requests_outstanding_max); nothing was started",
-                retry_after_seconds=RETRY_SECONDS,
-            )  # fmt: skip
-
-    def _prepare(self, request: IngressRequest, invocation_id: bytes) -> None:
-        """Set the request's id, partition and start time. Raises IngressError if the node can't accept it."""
-        self._check_capacity()
-        request.id = invocation_id
-        request.partition = self.router.partition_of(invocation_id)
-        request.started = time.monotonic()
-
-    def _ask(self, request: IngressRequest, question: Question) -> None:
-        """Track the request as outstanding, and route it to its partition's leader."""
-        request.question = question
-        self._outstanding[request] = None
-        self.router.ask(request)
+    # ------------------------------------------------------------ questions and commands
 
     def _ask_for(self, caller: Caller, request: IngressRequest, question: Question) -> None:
-        """Like `_ask`, for a question about an existing invocation, which must belong to the caller's services."""
+        """Ask a question about an existing invocation, which must belong to the caller's services."""
         # A leader of an earlier release would overlook the namespace.
         if caller.namespace and (behind := self._behind(NAMESPACES_FORMAT)):
             raise IngressError(503, f"namespaces: {UpgradeIncomplete(behind)}")
         if caller.services is None:
-            self._ask(request, question)
+            self.requests.ask(request, question)
         else:
             request.question = question
-            self._outstanding[request] = None
+            self.requests.waiting[request] = None
             ServiceCheck(self.router, request, caller).start()
 
     def _with_outcome(self, notification: pb.Notification, value: bytes | None, reason: str | None) -> bytes:
@@ -728,38 +645,8 @@ class Ingress:
             raise IngressError(503, f"deadline: {UpgradeIncomplete(behind)}")
         return flow
 
-    def _sweep(self) -> None:
-        """Fail the requests that have exceeded `ingress.request_timeout`."""
-        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
-        seconds = self.options.request_seconds_max
-        started_before = time.monotonic() - seconds
-        late = []
-        for request in self._outstanding:
-            if request.started > started_before:
-                break
-            late.append(request)
-        for request in late:
-            request.refuse(ingress_error.timed_out(seconds, request.id))
-
 
 # ---------------------------------------------------------------- helpers
-
-
-def _no_leader(partition: int) -> LogError:
-    return LogError(f"this node reaches no leader of partition {partition}, another node may")
-
-
-def _may_repeat(request: IngressRequest) -> bool:
-    """Return whether the client can repeat the request without anything happening twice."""
-    match request.question:
-        case Attach() | ReadStream():
-            return True
-        case Submit(PublishEvent()):
-            return isinstance(request, PublishRequest) and request.has_idempotency_key
-        case StartCall(command) | StartSend(command):
-            return command.idempotency_key is not None
-        case _:
-            return isinstance(request, SignalRequest) and not request.must_arrive
 
 
 def parse_invocation_id(text: str) -> bytes:

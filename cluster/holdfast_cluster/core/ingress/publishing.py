@@ -11,7 +11,7 @@ from hashlib import sha256
 import msgspec
 
 from holdfast_cluster.core.ingress.payloads import check_input
-from holdfast_cluster.core.ingress.requests import IngressRequest, RequestTracker
+from holdfast_cluster.core.ingress.requests import IngressRequest, OutstandingRequests
 from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.ingress_error import IngressError, bad_request
 from holdfast_cluster.core.routing.messages import Answer, Replied
@@ -112,9 +112,12 @@ def _check_subscriber(event: Event, catalog: Catalog, caller: Caller, subscriber
 class PublishRequest(IngressRequest):
     """A request that waits until an event is durable. Its ``id`` is the topic's."""
 
-    def __init__(self, ingress: RequestTracker, event: Event) -> None:
-        super().__init__(ingress)
+    def __init__(self, outstanding: OutstandingRequests, event: Event) -> None:
+        super().__init__(outstanding)
         self.has_idempotency_key = event.idempotency_key is not None or bool(event.token)
+
+    def may_repeat(self) -> bool:
+        return self.has_idempotency_key
 
     def on_published(self, receipt: events.Receipt) -> None:
         raise NotImplementedError

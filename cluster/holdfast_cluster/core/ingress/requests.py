@@ -2,37 +2,128 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+import asyncio
+import time
+from collections.abc import Callable
 
 from holdfast_cluster.core.ingress.latency import IngressLatency
-from holdfast_cluster.core.ingress.payloads import ResponseType
+from holdfast_cluster.core.ingress.payloads import ResponseType, response_type
 from holdfast_cluster.core.ingress.spans import RequestSpan
 from holdfast_cluster.core.routing import ingress_error
-from holdfast_cluster.core.routing.ingress_error import IngressError
-from holdfast_cluster.core.routing.messages import Accepted, Answer, Refused, Replied, Result
+from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError
+from holdfast_cluster.core.routing.local_leader import refusal
+from holdfast_cluster.core.routing.messages import (
+    Accepted,
+    Answer,
+    Attach,
+    Question,
+    ReadStream,
+    Refused,
+    Replied,
+    Result,
+    StartCall,
+    StartSend,
+)
 from holdfast_cluster.core.routing.request import Request
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.runtime.latency import LatencyCounts
-from holdfast_log.types import LogError
+from holdfast_log.types import LogError, LogFull, NotLeader
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure
+
+SWEEP_SECONDS = 1.0
+"""Interval at which the deadlines of all requests are checked."""
+RESUBMIT_SECONDS_MAX = 60.0
+"""Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
+twice, so the request only attaches to it.
+"""
+FULL_SECONDS_MAX = 5.0
+"""Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
 
 CLIENT_DISCONNECTED = Failure(499, "the client disconnected before the response")
 NO_TYPE = ResponseType()
 
 
-class RequestTracker(Protocol):
-    """The part of `Ingress` that its requests call back. The methods are documented there."""
+def no_leader(partition: int) -> LogError:
+    return LogError(f"this node reaches no leader of partition {partition}, another node may")
 
-    router: Router
-    latency: IngressLatency
 
-    def accepted(self, request: CallRequest) -> None: ...
-    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType: ...
-    def resend(self, request: IngressRequest, error: LogError, maybe_accepted: bool) -> None: ...
-    def may_resend(self, request: IngressRequest) -> bool: ...
-    def on_leader_overdue(self, request: IngressRequest, maybe_accepted: bool) -> None: ...
-    def finished(self, request: IngressRequest) -> None: ...
+class OutstandingRequests:
+    """The requests that wait on this node. It limits their number and their duration, and records their latency."""
+
+    def __init__(self, router: Router, catalog: Callable[[], Catalog], *, count_max: int, seconds_max: float) -> None:
+        self.router = router
+        self.count_max = count_max
+        self.seconds_max = seconds_max
+        self.closing = False
+        self.latency = IngressLatency()
+        self.waiting: dict[IngressRequest, None] = {}
+        """Ordered by start time, and so by deadline. A caller that routes a request without `ask` adds it here."""
+        self._catalog = catalog
+        self._loop = asyncio.get_running_loop()
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+
+    def prepare(self, request: IngressRequest, invocation_id: bytes) -> None:
+        """Set the request's id, partition and start time. Raises IngressError if the node can't accept it."""
+        if self.closing:
+            raise IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+        limit = self.count_max
+        if len(self.waiting) >= limit:
+            raise IngressError(
+                429, f"{limit} requests wait on this node (ingress.requests_outstanding_max); nothing was started",
+                retry_after_seconds=RETRY_SECONDS,
+            )  # fmt: skip
+        request.id = invocation_id
+        request.partition = self.router.partition_of(invocation_id)
+        request.started = time.monotonic()
+
+    def ask(self, request: IngressRequest, question: Question) -> None:
+        """Track the request as outstanding, and route it to its partition's leader."""
+        request.question = question
+        self.waiting[request] = None
+        self.router.ask(request)
+
+    def finished(self, request: IngressRequest) -> None:
+        """Stop tracking a settled request and record its latency."""
+        # All values are None, so this tests whether the request was outstanding.
+        if self.waiting.pop(request, self) is None:
+            (request.latency or self.latency.other).observe(time.monotonic() - request.started)
+
+    def response_type_of(self, deployment: str, service: str, handler: str) -> ResponseType:
+        """Return the response content type of the deployment that ran the handler, or else of the latest one."""
+        catalog = self._catalog()
+        try:
+            if deployment in catalog.deployments:
+                resolved = catalog.resolve_at(deployment, service, handler)
+            else:
+                resolved = catalog.resolve(service, handler)
+        except CatalogError:
+            return ResponseType()
+        return response_type(resolved.handler.output)
+
+    def close(self) -> None:
+        """Stop accepting requests, and refuse the outstanding ones with a retryable error."""
+        self.closing = True
+        self._sweeper.cancel()
+        for request in list(self.waiting):
+            request.refuse(IngressError(
+                503, "the node is stopping; the invocation continues", retry_after_seconds=RETRY_SECONDS,
+                invocation_id=request.id,
+            ))  # fmt: skip
+
+    def _sweep(self) -> None:
+        """Fail the requests that have exceeded `ingress.request_timeout`."""
+        self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)  # first, in case a request's callback raises
+        seconds = self.seconds_max
+        started_before = time.monotonic() - seconds
+        late = []
+        for request in self.waiting:
+            if request.started > started_before:
+                break
+            late.append(request)
+        for request in late:
+            request.refuse(ingress_error.timed_out(seconds, request.id))
 
 
 class IngressRequest(Request):
@@ -55,8 +146,8 @@ class IngressRequest(Request):
     span: RequestSpan | None = None
     """The request's span, if it is traced."""
 
-    def __init__(self, ingress: RequestTracker) -> None:
-        self.ingress = ingress
+    def __init__(self, outstanding: OutstandingRequests) -> None:
+        self.outstanding = outstanding
 
     # ------------------------------------------------------------ for subclasses
 
@@ -75,7 +166,7 @@ class IngressRequest(Request):
             return
         if isinstance(answer, Refused):
             if self.maybe_accepted and answer.invocation_id is None and answer.retry_after_seconds is not None:
-                self.ingress.resend(self, LogError(answer.message), maybe_accepted=False)
+                self._resend(LogError(answer.message), maybe_accepted=False)
                 return
             self._settle(answer)
             error = IngressError(
@@ -88,18 +179,49 @@ class IngressRequest(Request):
             self._settle(answer.failure if isinstance(answer, Result) else None)
 
     def on_submitted(self) -> None:
-        if self.ingress.router.alone:
+        if self.outstanding.router.alone:
             del self.question  # There is no other leader to retry at, and the body may be large.
 
     def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if not self.settled:
-            self.ingress.resend(self, error, maybe_accepted)
+            self._resend(error, maybe_accepted)
 
     def may_resend(self) -> bool:
-        return self.ingress.may_resend(self)
+        """Return whether to resend the request. An old one must not restart an invocation that may have been purged."""
+        if time.monotonic() - self.started > RESUBMIT_SECONDS_MAX:
+            if isinstance(self.question, StartCall):
+                self.question = Attach(self.id)
+            elif isinstance(self.question, StartSend):
+                self.refuse(ingress_error.lost(NotLeader(self.partition, None), self.id))
+                return False
+        return True
 
     def on_leader_overdue(self, maybe_accepted: bool) -> None:
-        self.ingress.on_leader_overdue(self, maybe_accepted)
+        """Send the client to another node after a long time without a leader.
+
+        This applies only if nothing was started, or if the request is safe to repeat. Other requests keep waiting.
+        """
+        error = no_leader(self.partition)
+        if not maybe_accepted and not isinstance(self.question, Attach | ReadStream):
+            self.refuse(ingress_error.from_log(error))
+        elif self.may_repeat():
+            self.refuse(ingress_error.lost(error, self.id))
+
+    def may_repeat(self) -> bool:
+        """Return whether the client can repeat the request without anything happening twice."""
+        if isinstance(self.question, StartCall | StartSend):
+            return self.question.command.idempotency_key is not None
+        return isinstance(self.question, Attach | ReadStream)
+
+    def _resend(self, error: LogError, maybe_accepted: bool) -> None:
+        """Retry a request whose leader stepped down or is full. With ``maybe_accepted`` it may have taken effect."""
+        self.maybe_accepted |= maybe_accepted
+        full_for_long = isinstance(error, LogFull) and time.monotonic() - self.started > FULL_SECONDS_MAX
+        if self.outstanding.router.alone or full_for_long:
+            reported = ingress_error.lost(error, self.id) if self.maybe_accepted else ingress_error.from_log(error)
+            self.answered(refusal(reported))
+        else:
+            self.outstanding.router.resend(self)
 
     # ------------------------------------------------------------ settling
 
@@ -119,7 +241,7 @@ class IngressRequest(Request):
         if self.settled:
             return False
         self.settled = True
-        self.ingress.finished(self)
+        self.outstanding.finished(self)
         if self.span is not None:
             self.span.end(self.id, None if failure is None else failure.message)
         return True
@@ -151,7 +273,9 @@ class CallRequest(InvokeRequest):
 
     def answered(self, answer: Answer) -> None:
         if isinstance(answer, Accepted) and not self.settled:
-            self.ingress.accepted(self)
+            # The call was submitted as a send, and is durable now.
+            self.maybe_accepted, self.question = True, Attach(self.id)
+            self.outstanding.router.ask(self)
         else:
             super().answered(answer)
 
@@ -159,8 +283,8 @@ class CallRequest(InvokeRequest):
         assert isinstance(answer, Result), answer
         self.stored, self.expires_ms = answer.stored, answer.expires_ms
         if answer.ran is not None:
-            self.response_type = self.ingress.response_type_of(*answer.ran)
-            self.latency = self.ingress.latency.of(*answer.ran[1:])
+            self.response_type = self.outstanding.response_type_of(*answer.ran)
+            self.latency = self.outstanding.latency.of(*answer.ran[1:])
         self.on_result(answer.value, answer.failure)
 
 
@@ -184,6 +308,9 @@ class SignalRequest(IngressRequest):
     """
 
     must_arrive = False
+
+    def may_repeat(self) -> bool:
+        return not self.must_arrive
 
     def on_accepted(self) -> None:
         """Report to the client that the signal is durable."""

@@ -39,7 +39,7 @@ class _Page(IngressRequest):
     """A request for one page of a stream."""
 
     def __init__(self, ingress: Ingress) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.future: asyncio.Future[StreamRead] = asyncio.get_running_loop().create_future()
 
     def on_answer(self, answer: Answer) -> None:

@@ -137,7 +137,7 @@ async def _key(signer: Signer) -> bytes:
 
 class _Existence(IngressRequest):
     def __init__(self, ingress: Ingress) -> None:
-        super().__init__(ingress)
+        super().__init__(ingress.requests)
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def on_answer(self, answer: Answer) -> None:

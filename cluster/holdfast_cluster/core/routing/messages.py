@@ -113,7 +113,7 @@ class Result(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The invocation is durable. ``previously`` means that an earlier request started it.
 
-    ``stage`` is set in responses to `Attach`, unless the leader runs an older release.
+    ``stage`` is set in responses to `Attach`.
     """
 
     previously: bool = False

@@ -128,12 +128,21 @@ class AuditLog:
         what = TOKEN.sub("hf_…", denial.what)[:VALUE_CHARACTERS_MAX]
         if denial.caller is not UNIDENTIFIED:
             logger.info("%s was denied %r: %r", denial.caller.name, what, denial.reason[:DETAIL_CHARACTERS_MAX])
-        self._store(denial.caller, ACCESS_DENIED, what, AuditOutcome.REFUSED, denial.reason, _owner_of(denial))
+        self._store(
+            denial.caller,
+            ACCESS_DENIED,
+            target=what,
+            outcome=AuditOutcome.REFUSED,
+            detail=denial.reason,
+            service=_owner_of(denial),
+        )
 
     def event(self, operation: str, target: str, detail: str = "", service: str = WHOLE_CLUSTER) -> None:
         """Record something that happened without a request."""
         logger.info("%s %s %s", operation, target, detail, extra={"who": CLUSTER, "did": operation})
-        self._store(Caller(CLUSTER), operation, target, AuditOutcome.DONE, detail, service)
+        self._store(
+            Caller(CLUSTER), operation, target=target, outcome=AuditOutcome.DONE, detail=detail, service=service
+        )
 
     async def flush(self) -> None:
         """Wait until the records so far are durable."""
@@ -146,7 +155,7 @@ class AuditLog:
         target = _log(caller.name, method, request, where + remark)
         if not getattr(request, "dry_run", False):
             for owner in audited.owners():
-                self._store(caller, method, target, outcome, detail, owner)
+                self._store(caller, method, target=target, outcome=outcome, detail=detail, service=owner)
 
     def _store(
         self, caller: Caller, method: str, target: str, outcome: AuditOutcome, detail: str, service: str
@@ -155,7 +164,7 @@ class AuditLog:
             target = shortened(target, TARGET_CHARACTERS_MAX)
             detail = shortened(_without_credentials(detail), DETAIL_CHARACTERS_MAX)
             service = service[:VALUE_CHARACTERS_MAX]
-            self._table.append(caller.name, method, target, outcome, detail, service)
+            self._table.append(caller.name, method, target=target, outcome=outcome, detail=detail, service=service)
 
 
 def _owner_of(denial: Denial) -> str:

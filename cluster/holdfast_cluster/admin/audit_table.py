@@ -120,7 +120,19 @@ class AuditTable:
             self._dropped += 1
             return
         record_id, now_ms = secrets.token_bytes(RECORD_ID_BYTES), self._clock_ms()
-        self._enqueue(AuditRecord(record_id, now_ms, caller, self._name, operation, target, outcome, detail, service))
+        self._enqueue(
+            AuditRecord(
+                id=record_id,
+                at_ms=now_ms,
+                caller=caller,
+                node=self._name,
+                operation=operation,
+                target=target,
+                outcome=outcome,
+                detail=detail,
+                service=service,
+            )
+        )
 
     async def flush(self) -> None:
         """Wait until the records that were appended so far are in the table or, failing that, in the file."""

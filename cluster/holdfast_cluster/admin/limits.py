@@ -46,7 +46,7 @@ async def set_limit(
     if request.dry_run:
         if rule is None and given.pattern not in rules():
             raise NotFound(f"there is no rule for {given.pattern!r}")
-        return pb.SetLimitResponse(rule=None if rule is None else rule_message(given.pattern, rule, 0))
+        return pb.SetLimitResponse(rule=None if rule is None else rule_message(given.pattern, rule, version=0))
     reply = await submit_command(partition, lambda number: SetLimitRule(given.pattern, rule, number, expected))
     version = int(reply.detail or 0)
     if reply.outcome is Outcome.CONFLICT:

@@ -259,10 +259,15 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         attempt = None if invoker is None else invoker.attempt(invocation_id)
         reported = None if attempt is None else attempt.awaited
         if row.journal_length <= INLINE_ENTRIES_MAX:
-            return invocation_detail(partition.storage, partition.partition, row, request, reported, attempt)
+            return invocation_detail(
+                partition.storage, partition.partition, row=row, request=request, reported=reported, attempt=attempt
+            )
         view = await partition.view()
         return await read_in_thread(
-            view, lambda: invocation_detail(view, partition.partition, row, request, reported, attempt)
+            view,
+            lambda: invocation_detail(
+                view, partition.partition, row=row, request=request, reported=reported, attempt=attempt
+            ),
         )
 
     @operation(READ, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation)
@@ -311,7 +316,9 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         if (as_reset := restart_as_reset(row, request.keep_through, request.deployment)) is not None:
             done = await reset(partition, self._node.catalog, row, as_reset)
             return pb.RestartInvocationResponse(invocation_id=done.invocation_id, warnings=done.warnings)
-        return await restart(partition, partition.storage, self._node.catalog, row, self._new_id(), request)
+        return await restart(
+            partition, partition.storage, catalog=self._node.catalog, row=row, fresh_id=self._new_id(), request=request
+        )
 
     @operation(
         OPERATE,
@@ -332,10 +339,10 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         return await steer_many(
             request,
             lambda method, one: self.execute(OPERATIONS[method], one, caller),
-            lambda each: self._node.router.partition_of(decode_id(each)),
-            self._steer_batch,
-            self.audit,
-            caller,
+            partition_of=lambda each: self._node.router.partition_of(decode_id(each)),
+            run_batch=self._steer_batch,
+            audit=self.audit,
+            caller=caller,
         )
 
     async def _steer_batch(self, partition: int, request: pb.SteerInvocationsRequest) -> pb.SteerInvocationsResponse:

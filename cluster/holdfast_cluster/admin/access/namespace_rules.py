@@ -29,7 +29,7 @@ async def check_upgraded(node: NodeCore) -> None:
     if node.router.alone or node.catalog.namespace_names:
         return
     try:
-        await CHECK_NAMESPACES.at_leader(node.router, CATALOG_PARTITION, None)
+        await CHECK_NAMESPACES.at_leader(node.router, CATALOG_PARTITION, request=None)
     except EarlierRelease as error:
         raise NotUpgraded(error.message) from None
 

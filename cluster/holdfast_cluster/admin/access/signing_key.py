@@ -37,7 +37,7 @@ class SigningKey:
         """Return the key. It never changes, so a node fetches it only once. Raises AdminError."""
         if self._key is None:
             self._key = await SIGNING_KEY.at_leader(
-                self._router, CATALOG_PARTITION, None, seconds_max=FETCH_SECONDS_MAX
+                self._router, CATALOG_PARTITION, request=None, seconds_max=FETCH_SECONDS_MAX
             )
         return self._key
 

@@ -42,7 +42,7 @@ FLUSH_REQUEST_SECONDS_MAX = 3.0
 async def ask_archive_name(router: Router) -> str:
     """Return the name of the cluster's archive, from the leader of partition 0. Raises BackupError."""
     try:
-        return await ARCHIVE_NAME.at_leader(router, CATALOG_PARTITION, None)
+        return await ARCHIVE_NAME.at_leader(router, CATALOG_PARTITION, request=None)
     except AdminError as error:
         raise BackupError(f"the name of the archive is not known yet: {error.message}") from error
 
@@ -150,7 +150,9 @@ class BackupAdmin:
         return pb.FlushBackupResponse(complete=True, status=await self.status())
 
     async def _reports(self) -> dict[str, pb.BackupStatus]:
-        own, others = await asyncio.gather(self._status_here(None), ask_other_nodes(self._node, BACKUP_OF_NODE, None))
+        own, others = await asyncio.gather(
+            self._status_here(None), ask_other_nodes(self._node, BACKUP_OF_NODE, request=None)
+        )
         return {self._node.name: own} | {node: answer for node, answer in others.items() if answer is not None}
 
     # ------------------------------------------------------------ requests of other nodes

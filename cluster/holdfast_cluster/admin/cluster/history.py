@@ -33,7 +33,7 @@ async def cluster_history(node: NodeCore, minutes: int, caller: Caller) -> Clust
         raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
     rings, statuses = await asyncio.gather(
         ask_other_nodes(node, HISTORY_OF_NODE, minutes),
-        ask_other_nodes(node, STATUS_OF_NODE, None),
+        ask_other_nodes(node, STATUS_OF_NODE, request=None),
     )
     counted, started_ms = [node.history.slots(minutes)], {node.name: node.started_at_ms}
     for name, ring in rings.items():

@@ -187,7 +187,7 @@ class ClusterAdmin:
             await metadata.set_state(request.node, state)
         except NotCoordinated as error:
             raise Unavailable(str(error)) from error
-        return _node_message(metadata.view, row, 0, 0, state)
+        return _node_message(metadata.view, row, leads=0, keeps=0, state=state)
 
     async def _expect(self, metadata: Metadata, name: str) -> pb.ClusterNode:
         """Admit a node that has not connected yet."""
@@ -197,7 +197,7 @@ class ClusterAdmin:
             await metadata.expect(name)
         except NotCoordinated as error:
             raise Unavailable(str(error)) from error
-        return _node_message(metadata.view, NodeRow(name, Addresses(""), alive=False), 0, 0)
+        return _node_message(metadata.view, NodeRow(name, Addresses(""), alive=False), leads=0, keeps=0)
 
     def _check_drainable(self, metadata: Metadata, name: str) -> None:
         others = [row for row in metadata.view.nodes.values() if server_of(row.name) != name]
@@ -325,7 +325,7 @@ TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", NOTHING, as_protobuf(pb.ListTrou
 
 async def cluster_troubles(node: NodeCore, attention: Attention) -> pb.ListTroublesResponse:
     """Collect the problems of all nodes, and merge duplicates."""
-    responses = await ask_other_nodes(node, TROUBLES_OF_NODE, None)
+    responses = await ask_other_nodes(node, TROUBLES_OF_NODE, request=None)
     reports = [
         local_troubles(attention),
         *(each for each in responses.values() if each is not None),

@@ -27,7 +27,7 @@ def local_status(node: NodeCore) -> pb.StatusResponse:
 async def add_other_processes(status: pb.StatusResponse, node: NodeCore) -> None:
     """Extend a process's status to its server, because a client can't choose which process it reaches."""
     status.node = server_of(node.name)
-    responses = await ask_other_nodes(node, STATUS_OF_NODE, None, server=status.node)
+    responses = await ask_other_nodes(node, STATUS_OF_NODE, request=None, server=status.node)
     for response in filter(None, responses.values()):
         status.partitions.extend(response.partitions)
     status.partitions.sort(key=lambda each: each.partition)

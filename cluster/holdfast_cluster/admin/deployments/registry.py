@@ -423,7 +423,14 @@ class DeploymentAdmin:
     def _plan(self, manifest: Manifest, target: str, force: bool, breaking: bool, metadata: Metadata) -> Registration:
         try:
             return plan_registration(
-                self._host.catalog, manifest, target, self._new_id(), self._clock_ms(), force, breaking, metadata
+                self._host.catalog,
+                manifest,
+                address=target,
+                id=self._new_id(),
+                now_ms=self._clock_ms(),
+                force=force,
+                breaking=breaking,
+                metadata=metadata,
             )
         except IncompatibleDeployment as error:
             raise Refused(f"[META0006] {error.message}" if is_http(target) else error.message) from error

@@ -79,7 +79,7 @@ class VersionKeeper:
     async def _follow_workers(self) -> None:
         reports, before = [self._served_here()], self._node.catalog
         if {version_at(each.address) for each in before.deployments.values()} - {None, *_responsive(reports)}:
-            answers = await ask_other_nodes(self._node, SERVED_VERSIONS, None)
+            answers = await ask_other_nodes(self._node, SERVED_VERSIONS, request=None)
             reports += [each for each in answers.values() if each is not None]
             reports.append(self._served_here())
         silent_ms = {version: ms for report in reports for version, ms in report.items()}

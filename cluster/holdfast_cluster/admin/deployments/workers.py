@@ -53,7 +53,7 @@ def local_workers(node: NodeCore) -> pb.ListWorkersResponse:
 
 async def list_workers(node: NodeCore) -> pb.ListWorkersResponse:
     """Return all registered versions, oldest first, each with its connected workers, and the queues."""
-    answers = await ask_other_nodes(node, WORKERS_OF_NODE, None)
+    answers = await ask_other_nodes(node, WORKERS_OF_NODE, request=None)
     reports = [answer for answer in answers.values() if answer is not None]
     reports.append(local_workers(node))
     reported = [version for report in reports for version in report.versions]

@@ -47,7 +47,9 @@ async def reset(
         plan = plan_reset(partition.storage, row, command.from_step, now_ms)
         plan.check(request.force)
     except ResetRefused as refused:
-        raise refusal_of(Reply(0, refused.outcome, refused.detail), request.id, TOO_EARLY) from None
+        raise refusal_of(
+            Reply(request=0, outcome=refused.outcome, detail=refused.detail), request.id, TOO_EARLY
+        ) from None
     if not request.dry_run:
         await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
         response.earlier_run_id = encode_invocation_id(earlier_runs.id_of(row))
@@ -67,7 +69,14 @@ def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocation
         catalog, row, request.deployment or LATEST, frozenset({Status.COMPLETED, Status.PAUSED})
     )
     key = _digest(request.idempotency_key)
-    return ResetInvocation(row.id, row.incarnation, request.from_step.strip(), deployment, request.force, key)
+    return ResetInvocation(
+        id=row.id,
+        incarnation=row.incarnation,
+        from_step=request.from_step.strip(),
+        deployment=deployment,
+        force=request.force,
+        key=key,
+    )
 
 
 def restart_as_reset(row: Invocation, keep_through: int, deployment: str) -> pb.ResetInvocationRequest | None:

@@ -116,7 +116,9 @@ async def restart(
     request: pb.RestartInvocationRequest,
 ) -> pb.RestartInvocationResponse:
     """Run a completed invocation again with a new id. Raises AdminError."""
-    command = restart_command(storage, catalog, row, fresh_id, request.deployment, request.keep_through)
+    command = restart_command(
+        storage, catalog, row=row, fresh_id=fresh_id, deployment=request.deployment, keep_through=request.keep_through
+    )
     await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
     warnings = [NEW_IDENTITY] if request.keep_through else []
     return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(command.new_id), warnings=warnings)

@@ -152,6 +152,6 @@ def item_message(invocation_id: bytes, item: JobItem) -> pb.JobItem:
         message.appended = Outcome(item.outcome) is Outcome.APPENDED
         message.new_id = encode_invocation_id(item.new_id) if item.new_id else ""
     elif message.result != pb.JobItem.PENDING:
-        error = refusal_of(Reply(0, Outcome(item.outcome), item.detail), message.id)
+        error = refusal_of(Reply(request=0, outcome=Outcome(item.outcome), detail=item.detail), message.id)
         message.status, message.message = error.status.value[0], error.message
     return message

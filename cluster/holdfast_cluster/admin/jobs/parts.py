@@ -241,7 +241,12 @@ class JobParts:
                 command = reset_command(catalog, row, as_reset)
             elif action == pb.Job.RESTART:
                 command = restart_command(
-                    processor.storage, catalog, row, self._new_id(), request.deployment, request.keep_through
+                    processor.storage,
+                    catalog,
+                    row=row,
+                    fresh_id=self._new_id(),
+                    deployment=request.deployment,
+                    keep_through=request.keep_through,
                 )
             else:
                 command = COMMANDS[action_of(request).rpc](row.id, 0)
@@ -300,7 +305,7 @@ def _has_passed(selection: InvocationFilter, rows: list[Invocation], since_ms: i
     """Return `StepResult.has_passed`. A scan is no snapshot, so it can miss every link of a chain of short calls."""
     ended = dataclasses.replace(selection, statuses=("completed",)).conditions()
     recent = (row for row in rows if row.created_ms >= since_ms)
-    return "running" in selection.statuses and any(matches(ended, row, None) for row in recent)
+    return "running" in selection.statuses and any(matches(ended, row, invoker=None) for row in recent)
 
 
 def _progress(processor: PartitionProcessor, job_id: str) -> JobProgress:

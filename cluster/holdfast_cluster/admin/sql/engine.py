@@ -315,7 +315,17 @@ class _Table:
             index.set_aConstraintUsage_omit(skipped, True)
         index.idxNum = len(self.plans)
         index.estimatedCost, index.estimatedRows = rows, int(rows)
-        self.plans.append(_Plan(used, tuple(comparisons), by_time, oldest, all_wanted, skipped is not None, unscoped))
+        self.plans.append(
+            _Plan(
+                columns=used,
+                comparisons=tuple(comparisons),
+                by_time=by_time,
+                oldest=oldest,
+                all_wanted=all_wanted,
+                skips=skipped is not None,
+                unscoped=unscoped,
+            )
+        )
         return True
 
     def Open(self) -> _Cursor:

@@ -72,7 +72,15 @@ class PartitionReader:
         attempt = _no_attempt if invoker is None else invoker.attempt
         view = await processor.view()
         newest = None if after_ms is None else node.stalled[number].recent.after(after_ms)
-        return PartitionView(number, view, attempt, node.catalog, VERSION, newest, self._protocol_max)
+        return PartitionView(
+            number=number,
+            view=view,
+            attempt=attempt,
+            catalog=node.catalog,
+            release=VERSION,
+            newest=newest,
+            protocol_max=self._protocol_max,
+        )
 
     async def _confirmed(self, number: int) -> PartitionProcessor:
         """Return the partition's processor once its tables hold every acknowledged write. Raises NotPartitionLeader."""

@@ -250,7 +250,7 @@ class _Query:
         """Like `_newest`, but partitions apply no part of the OFFSET, because they would count hidden rows too."""
         for view in views:
             filters = view.for_partitions(table, filters)
-        return self._newest(table, filters, 0, oldest)
+        return self._newest(table, filters, skipped=0, oldest=oldest)
 
     def _newest(self, table: str, filters: tuple[Filter, ...], skipped: int, oldest: bool) -> tuple[int, Iterator[str]]:
         """Implement `engine.Newest`: return how much of the OFFSET ``skipped`` was applied, and the ids by time."""
@@ -261,7 +261,7 @@ class _Query:
         before_ms = END_OF_TIME_MS if bounds.before_ms is None else bounds.before_ms
         # These are the filters that a partition can apply while it lists invocations by time.
         alike = tuple(item for item in filters if ROWS[table].alike(frozenset({item.column})) is not None)
-        request = TimeOrderRequest(table, before_ms, 0, alike)
+        request = TimeOrderRequest(table, before_ms, count=0, filters=alike)
         if oldest:
             # With all times negated, the oldest invocations are the newest.
             request, after_ms = TimeOrderRequest(table, -after_ms, OLDER_COUNT_FIRST, alike, oldest=True), -before_ms

@@ -101,7 +101,7 @@ class SignIn:
         if request.method == b"DELETE":
             if sessions is not None and session is not None:
                 sessions.end(session)
-            return _Response(cookies=self._set_cookie(request, COOKIE, "", 0))
+            return _Response(cookies=self._set_cookie(request, COOKIE, "", seconds=0))
         if request.method == b"GET" or sessions is None:
             return _Response(self._describe(request, self.access(request)))
         if request.method == b"POST":
@@ -136,7 +136,9 @@ class SignIn:
         except SignOnFailed as error:
             raise Refused(503 if isinstance(error, ProviderUnavailable) else 401, str(error)) from None
         cookies = self._set_cookie(request, COOKIE, sessions.start(access), sessions.idle_seconds)
-        return _Response(self._describe(request, access), cookies + self._set_cookie(request, FLOW_COOKIE, "", 0))
+        return _Response(
+            self._describe(request, access), cookies + self._set_cookie(request, FLOW_COOKIE, "", seconds=0)
+        )
 
     def _session(self, request: Request) -> Session | None:
         return None if self._sessions is None else self._sessions.find(_cookie(request, COOKIE))

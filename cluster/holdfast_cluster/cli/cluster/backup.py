@@ -164,7 +164,7 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
                     for damage in bad_objects(archive.group(number), progress.show):
                         problems.append(damage.message)
                         spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
-            restored = try_out(archive, None, progress.show)
+            restored = try_out(archive, until_ms=None, progress=progress.show)
         except CommandFailed as failure:
             if problems or not isinstance(failure.__cause__, StoreUnavailable | OSError):
                 note_failure()

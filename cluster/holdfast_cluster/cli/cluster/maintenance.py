@@ -62,7 +62,9 @@ def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_jso
             _print_dry_run(node, "take a snapshot of", partitions, name, as_json)
             return
         method, request = node.admin.SnapshotPartition, pb.SnapshotPartitionRequest(node=name or "")
-        results = _run_on_partitions(node, partitions, name, method, request, "taking a snapshot of")
+        results = _run_on_partitions(
+            node, partitions, name=name, method=method, request=request, activity="taking a snapshot of"
+        )
     _print_results(
         results,
         ["partition>", "node", "holds entries up to>", "size>"],
@@ -94,7 +96,7 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
             _print_dry_run(node, "trim the log of", partitions, name, as_json)
             return
         method, request = node.admin.TrimPartition, pb.TrimPartitionRequest(node=name or "")
-        results = _run_on_partitions(node, partitions, name, method, request, "trimming")
+        results = _run_on_partitions(node, partitions, name=name, method=method, request=request, activity="trimming")
     _print_results(
         results, ["partition>", "node", "removed", "freed>", "held back by"],
         lambda each: [_removed(each), format_rounded_size(each.freed_bytes), each.held_back_by],
@@ -121,7 +123,12 @@ def verify(partitions: tuple[int, ...], address: str, as_json: bool) -> None:
 
     with connect(address) as node:
         results = _run_on_partitions(
-            node, partitions, None, node.admin.VerifyPartition, pb.VerifyPartitionRequest(), "comparing"
+            node,
+            partitions,
+            name=None,
+            method=node.admin.VerifyPartition,
+            request=pb.VerifyPartitionRequest(),
+            activity="comparing",
         )
     _print_results(
         results, ["partition>", "node", "after entry>", "rows>", "hash"],

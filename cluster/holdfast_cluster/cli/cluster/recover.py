@@ -98,7 +98,9 @@ def recover(
             _check_partitions(survivors.partitions, partitions)
             defaults["node.name"] = min(each.identity.node.partition("+")[0] for each in survivors.directories)
         flags = {"node.data_dir": data_dir, "node.partitions": partitions}
-        config = load_config(config_file, None, None, settings, flags, defaults)
+        config = load_config(
+            config_file, port_base=None, log_level=None, settings=settings, flags=flags, defaults=defaults
+        )
         check_settings(survivors, config, repartitions=repartitions)
         divided = f", with {partitions} partitions instead of {survivors.partitions}" if repartitions else ""
         target = Path(config.node.data_dir)

@@ -39,5 +39,7 @@ def add_list_items(node: Connection, detail: admin_pb2.InvocationDetail) -> admi
         if entry.type == MessageType.READ_LIST_COMPLETION:
             found = protocol_pb2.Notification.FromString(entry.raw).list_range
             name = found.key.decode(errors="backslashreplace")
-            entry.list_items.extend(read_list(node, service, key, name, found.first, found.end, found.created))
+            entry.list_items.extend(
+                read_list(node, service, key=key, name=name, position=found.first, end=found.end, created=found.created)
+            )
     return detail

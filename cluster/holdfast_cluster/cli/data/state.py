@@ -86,10 +86,10 @@ def get(
         entries = {entry.name: entry.value for item in found for entry in item.entries}
         lists = {each.name: each for item in found for each in item.lists}
         if name is not None and (is_list or (name in lists and name not in entries)):
-            _show_list(node, service, key, scope, name, limit, as_json)
+            _show_list(node, service, key=key, scope=scope, name=name, limit=limit, as_json=as_json)
             return
     if name is not None:
-        _show_value(entries, list(lists), service, key, name, as_json)
+        _show_value(entries, list(lists), service=service, key=key, name=name, as_json=as_json)
         return
     if as_json:
         summaries = {n: {"length": each.length, "size_bytes": each.size_bytes} for n, each in lists.items()}
@@ -131,7 +131,7 @@ def set_state(
     entry = admin_pb2.StateEntry(name=name, value=content)
     with connect(address) as node:
         if is_dry_run():
-            _print_edit(node, "set", service, key, scope, (name,), as_json)
+            _print_edit(node, "set", service=service, key=key, scope=scope, names=(name,), as_json=as_json)
             return
         request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), set=[entry])
         node.rpc(node.admin.EditState, request)
@@ -164,7 +164,9 @@ def clear(
         raise CommandFailed("--list needs the NAMES of lists", USAGE)
     if is_dry_run():
         with connect(address) as node:
-            _print_edit(node, "clear", service, key, scope, names, as_json, are_lists)
+            _print_edit(
+                node, "clear", service=service, key=key, scope=scope, names=names, as_json=as_json, are_lists=are_lists
+            )
         return
     if not names and not yes:
         if as_json:
@@ -272,7 +274,9 @@ def _show_list(node: Connection, service: str, key: str, scope: str, name: str, 
     length, start = head.end - head.first, max(head.first, head.end - limit)
     if not length:
         raise CommandFailed(f"{service}/{key} has no list {name!r}", NOT_FOUND)
-    items = list(read_list(node, service, stored_key, name, start, head.end, head.created))
+    items = list(
+        read_list(node, service, key=stored_key, name=name, position=start, end=head.end, created=head.created)
+    )
     if len(items) < head.end - start:
         raise CommandFailed(f"items of the list {name!r} were removed while it was read; try again", FAILED)
     if length > limit:

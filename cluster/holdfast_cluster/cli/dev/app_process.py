@@ -96,7 +96,9 @@ def _node_target(text: str, file: Path) -> AppTarget:
         command = (node, *options, str(file))
     else:
         command = (node, str(file))
-    return AppTarget(text, command, root, NODE_SUFFIXES, int(port), bin_directories)
+    return AppTarget(
+        text=text, command=command, root=root, suffixes=NODE_SUFFIXES, port=int(port), bin_directories=bin_directories
+    )
 
 
 def _script(text: str, file: Path) -> str:

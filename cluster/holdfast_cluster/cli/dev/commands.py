@@ -59,10 +59,10 @@ def dev(
     load_env_file(Path(".env"))
     target = AppTarget.of(app)
     if not ephemeral:
-        _run(target, data_dir, config_file, port_base, log_level, settings)
+        _run(target, data_dir, config_file=config_file, port_base=port_base, log_level=log_level, settings=settings)
         return
     with TemporaryDirectory(prefix="holdfast-dev-", ignore_cleanup_errors=True) as directory:
-        _run(target, directory, config_file, port_base, log_level, settings)
+        _run(target, directory, config_file=config_file, port_base=port_base, log_level=log_level, settings=settings)
 
 
 def _run(
@@ -82,7 +82,14 @@ def _run(
 
     assert isinstance(target, AppTarget)
     defaults = {"node.data_dir": DATA_DIR, "node.stop_grace": STOP_GRACE, "logging.level": "warning"}
-    config = load_config(config_file, port_base, log_level, settings, {"node.data_dir": data_dir}, defaults)
+    config = load_config(
+        config_file,
+        port_base,
+        log_level=log_level,
+        settings=settings,
+        flags={"node.data_dir": data_dir},
+        defaults=defaults,
+    )
     if needs_supervisor(config):
         raise CommandFailed(
             "`holdfast dev` runs one process, but node.processes or the data directory has several; use "

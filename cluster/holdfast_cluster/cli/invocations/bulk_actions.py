@@ -138,7 +138,7 @@ def run(
             if not ids and tally == Tally():
                 check_names(node, selection)
         else:
-            selected = _select(node, operation, selection, True, as_json) if selected is None else selected
+            selected = _select(node, operation, selection, yes=True, as_json=as_json) if selected is None else selected
             tally = _run_waves(node, operation, selected)
         try:
             _report(operation, tally, as_json)
@@ -357,7 +357,7 @@ def _run_waves(node: Connection, operation: Operation, ids: list[str]) -> Tally:
     wave = 1 if len(ids) > 1 else 0
     with Progress() as progress:
         while ids:
-            _run_wave(node, operation, tally, ids, wave, progress)
+            _run_wave(node, operation, tally=tally, ids=ids, wave=wave, progress=progress)
             ids, wave = list(tally.postponed), min(tally.postponed.values(), default=0)
             tally.postponed.clear()
     return tally

@@ -303,7 +303,7 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
       holdfast invocations cancel inv_1...
       holdfast invocations cancel --service greeter --status suspended --yes
     """
-    bulk_actions.run(bulk_actions.CANCEL, ids, filters, yes, address, as_json)
+    bulk_actions.run(bulk_actions.CANCEL, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 @invocations.command()
@@ -325,7 +325,7 @@ def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters
       holdfast invocations kill inv_1...
       holdfast invocations kill --deployment dp_1b2c3d4e5f607182 --yes
     """
-    bulk_actions.run(bulk_actions.KILL, ids, filters, yes, address, as_json)
+    bulk_actions.run(bulk_actions.KILL, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 @invocations.command(short_help="Delete completed invocations early.")
@@ -349,7 +349,7 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
       holdfast invocations purge inv_1... --journal-only
     """
     operation = bulk_actions.PURGE_JOURNAL if journal_only else bulk_actions.PURGE
-    bulk_actions.run(operation, ids, filters, yes, address, as_json)
+    bulk_actions.run(operation, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 @invocations.command()
@@ -372,7 +372,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
       holdfast invocations pause inv_1...
       holdfast invocations pause --service orders --status backing_off --yes
     """
-    bulk_actions.run(bulk_actions.PAUSE, ids, filters, yes, address, as_json)
+    bulk_actions.run(bulk_actions.PAUSE, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 @invocations.command(short_help="Start another attempt now.")
@@ -399,7 +399,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
       holdfast invocations resume --service orders --on latest --yes
     """
     operation = replace(bulk_actions.RESUME, fields={"deployment": where})
-    bulk_actions.run(operation, ids, filters, yes, address, as_json)
+    bulk_actions.run(operation, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 @invocations.command(short_help="Run completed invocations again.")
@@ -440,7 +440,7 @@ def restart(
       holdfast invocations restart --service orders --since 1h --yes
     """
     operation = replace(bulk_actions.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
-    bulk_actions.run(operation, ids, filters, yes, address, as_json)
+    bulk_actions.run(operation, ids, options=filters, yes=yes, address=address, as_json=as_json)
 
 
 invocations.add_command(reset)
@@ -496,7 +496,7 @@ INDENT = "  "
 def show_explanation(explanation: admin_pb2.Explanation) -> None:
     """Print the explanation as a tree, with each invocation below the one that waits for it."""
     explained = {item.invocation.id: item for item in explanation.invocations}
-    _print_causes(explained, explanation.invocations[0], 0)
+    _print_causes(explained, explanation.invocations[0], depth=0)
     if explanation.incomplete:
         click.echo("Not all waits were followed: there are too many, or a partition did not answer.")
     if explanation.deadlock:

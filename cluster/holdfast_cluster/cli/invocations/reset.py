@@ -70,7 +70,9 @@ def reset(
     if not is_single or filters["detach"] or filters["rate"] is not None:
         if idempotency_key is not None:
             raise CommandFailed("--idempotency-key needs a single ID, without filters, --rate and --detach", USAGE)
-        bulk_actions.run(replace(bulk_actions.RESET, fields=fields), ids, filters, yes, address, as_json)
+        bulk_actions.run(
+            replace(bulk_actions.RESET, fields=fields), ids, options=filters, yes=yes, address=address, as_json=as_json
+        )
         return
     from holdfast_proto import admin_pb2
 

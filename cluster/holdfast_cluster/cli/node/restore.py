@@ -117,7 +117,9 @@ def restore(
         partitions_before = archived["node.partitions"]
         check_partitions(partitions_before, partitions)
         flags = {"node.data_dir": data_dir, "node.partitions": partitions}
-        config = load_config(config_file, None, None, settings, flags, archived)
+        config = load_config(
+            config_file, port_base=None, log_level=None, settings=settings, flags=flags, defaults=archived
+        )
         _check_settings(config, archived, partitions)
         check_empty(Path(config.node.data_dir))
         show = progress.show if as_json else shown_or_logged(progress, each_step=partitions is not None)

@@ -300,7 +300,14 @@ class Archiver:
                 times = remembered
             elif untimed and self._recent_commits:
                 unknown_until_ms = next(time_ms for index, time_ms in times if index >= untimed[-1])
-            chunk = Chunk(first, last, self._gapless_after, list(map(_archived, entries)), times, unknown_until_ms)
+            chunk = Chunk(
+                first=first,
+                last=last,
+                gapless_after=self._gapless_after,
+                entries=list(map(_archived, entries)),
+                commit_times=times,
+                times_unknown_until_ms=unknown_until_ms,
+            )
         size = await self._shared.threads.run(group.add_chunk, chunk)
         if size is None:
             await self._adopt(group, first)
@@ -352,7 +359,14 @@ class Archiver:
                     if not times:
                         times, unknown_until_ms = [(last, time_ms)], self._shared.clock_ms()
                     archived = list(map(_archived, entries))
-                    chunk = Chunk(first, last, self._gapless_after, archived, times, unknown_until_ms)
+                    chunk = Chunk(
+                        first=first,
+                        last=last,
+                        gapless_after=self._gapless_after,
+                        entries=archived,
+                        commit_times=times,
+                        times_unknown_until_ms=unknown_until_ms,
+                    )
                 if (size := await run(group.add_chunk, chunk)) is None:
                     return False
             self._shared.uploaded_bytes += size

@@ -68,7 +68,7 @@ class ReadBack:
         try:
             first = await self._read_snapshot(group, id, parts_max=None)
             assert first is not None
-            chain = await self._extend(group, Chain(id, first, first - 1, 0), index)
+            chain = await self._extend(group, Chain(id, first, first - 1, chunks=0), index)
             await self._run(_listed_chunks, group, chain)
         except BadObject:
             self._broken, self._chain = self._broken or id, None

@@ -326,7 +326,14 @@ class Recorder:
 
     async def _inquire(self, *, wanted: dict[int, int] | None = None, doubted: Mark | None = None) -> list[Answer]:
         url, leads = self._shared.config.url, self._leads_catalog()
-        inquiry = Inquiry(self._node, url, leads, self.record, self.verified_ms, wanted or {})
+        inquiry = Inquiry(
+            sender=self._node,
+            url=url,
+            leads_catalog=leads,
+            record=self.record,
+            verified_ms=self.verified_ms,
+            wanted=wanted or {},
+        )
         if doubted is not None:
             number = doubted.number
             bad_chunks = {number: self._read_backs[number].bad_chunk}

@@ -99,7 +99,7 @@ async def _divide(old: Path, new: Path, family: Family, index: int, progress: Ca
     step = f"dividing partition {family.parent} of {family.partitions // family.factor}"
     progress(step)
     file = StoreFile.open(old, family.parent, _OPTIONS.map_bytes_initial)
-    parent = LmdbStore(file, _OPTIONS, None)
+    parent = LmdbStore(file, _OPTIONS, executor=None)
 
     async def report(rows: int) -> None:
         progress(f"{step}: {rows:,} rows")

@@ -164,7 +164,9 @@ class _Restore:
             if not snapshots:
                 raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
             if group.number >= PUBLIC_LOG_FIRST and snapshots[0].applied_index == 0:
-                snapshots.insert(0, SnapshotId(0, 0, ""))  # The log's start, which needs no object.
+                snapshots.insert(
+                    0, SnapshotId(applied_index=0, time_ms=0, token="")
+                )  # The log's start, which needs no object.
             self._earliest_ms = max(self._earliest_ms, min(id.time_ms for id in snapshots))
             self._candidates[group.number] = [
                 id for id in snapshots if self._until_ms is None or id.time_ms <= self._until_ms
@@ -196,7 +198,15 @@ class _Restore:
                 read_ahead = max(1, 2 * DOWNLOADS_MAX // self._partitions)
                 recorded = self._contents.record.groups.get(group.number) if self._contents.record else None
                 recorded_last = 0 if recorded is None else recorded.chain.last
-                return ArchivedLog(group, id, snapshot, self._until_ms, self._downloads, read_ahead, recorded_last)
+                return ArchivedLog(
+                    group=group,
+                    snapshot_id=id,
+                    snapshot=snapshot,
+                    until_ms=self._until_ms,
+                    downloads=self._downloads,
+                    read_ahead=read_ahead,
+                    recorded_last=recorded_last,
+                )
         raise NotRestorable(self._result.damaged, None)
 
     # ------------------------------------------------------------ partitions
@@ -295,7 +305,7 @@ class _Restore:
         group = public_log_group(number)
         if group not in self._candidates:
             wal.start_group(group, 0)
-            self._result.groups.append(RestoredGroup(group, 0, 0, 0))
+            self._result.groups.append(RestoredGroup(group, index=0, time_ms=0, snapshot_ms=0))
             return None
         log = self._load_snapshot(self._archive.group(group), lambda id, snapshot: None)
         index = log.snapshot_id.applied_index

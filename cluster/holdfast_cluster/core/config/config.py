@@ -117,7 +117,7 @@ class ListenConfig(Section, frozen=True):
 
     @property
     def http(self) -> int:
-        return self._port(self.http_port, 0, HTTP_PORT)
+        return self._port(self.http_port, offset=0, default=HTTP_PORT)
 
     @property
     def grpc(self) -> int:

@@ -119,9 +119,14 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
             raise Unreadable(f"{name} can't be set: offsets are committed when their records are durable")
     from_oldest = _is_oldest(given.pop(RESET)) if RESET in given else None
     return Subscription(
-        id or f"{cluster}/{topic}/{given[GROUP]}", cluster, topic, handler, given, from_oldest,
-        refused if refused in (WAIT, SKIP) else _parse_handler(REFUSED, refused),
-    )  # fmt: skip
+        id=id or f"{cluster}/{topic}/{given[GROUP]}",
+        cluster=cluster,
+        topic=topic,
+        sink=handler,
+        options=given,
+        from_oldest=from_oldest,
+        refused=refused if refused in (WAIT, SKIP) else _parse_handler(REFUSED, refused),
+    )
 
 
 def starts_from_oldest(subscription: Subscription, cluster: Mapping[str, str]) -> bool:

@@ -99,9 +99,11 @@ def _read_file(path: Path, values: dict[str, dict[str, object]]) -> None:
     try:
         document = parse_toml(text.read(path))
     except OSError as error:
-        raise ConfigError(str(path), None, "configuration file", f"can't be read: {error.strerror}") from error
+        raise ConfigError(
+            str(path), value=None, where="configuration file", allowed=f"can't be read: {error.strerror}"
+        ) from error
     except text.Unreadable as error:
-        raise ConfigError(str(path), None, "configuration file", str(error)) from error
+        raise ConfigError(str(path), value=None, where="configuration file", allowed=str(error)) from error
     for section, table in document.items():
         if not isinstance(table, dict):
             _known(section, table, str(path))
@@ -243,7 +245,17 @@ def _key(section: str, field: str, hint: Any, default: Any) -> Key:
     form = next((note.extra["form"] for note in meta if note.extra), "")
     allowed = _ALLOWED.get(form) or _allowed(kind, meta, show)
     shown = "" if default is None else show(default)
-    return Key(f"{section}.{name}", section, field, kind, shown, allowed, meaning, hint, form)
+    return Key(
+        name=f"{section}.{name}",
+        section=section,
+        field=field,
+        kind=kind,
+        default=shown,
+        allowed=allowed,
+        meaning=meaning,
+        hint=hint,
+        form=form,
+    )
 
 
 def _kind(field: str, base: Any) -> tuple[str, str, Any]:

@@ -116,7 +116,7 @@ class Coordination:
         self._siblings = siblings
         self._group = CoordinationGroup(name, sorted(voters)[:VOTERS_MAX], disk, directory, self._reported)
         self._changed: Subscribers[[]] = Subscribers()
-        self._contacts = {name: Contact(True, clock_ms())}
+        self._contacts = {name: Contact(connected=True, since_ms=clock_ms())}
         # The connections that each other node has reported. They are retained when this node stops being the
         # controller, because it may become the controller again without the others noticing the gap.
         self._reported_connections: dict[str, frozenset[str]] = {}
@@ -211,7 +211,7 @@ class Coordination:
 
     async def expect(self, node: str) -> None:
         await self.change(Announce(node, Addresses("")))
-        await self.change(SetAlive(node, False, 0))
+        await self.change(SetAlive(node, alive=False, since_ms=0))
 
     async def set_placements(self, placements: Mapping[int, DesiredPlacement], *, seen: int) -> None:
         left = list(placements.items())
@@ -292,7 +292,7 @@ class Coordination:
         assert self._own is not None, "the maintenance begins with `start`"
         now_ms, controls = self._clock_ms(), self.controller == self.name
         for name in self.view.nodes.keys() - self._contacts.keys():
-            self._contacts[name] = Contact(False, now_ms)  # not connected since this process started
+            self._contacts[name] = Contact(connected=False, since_ms=now_ms)  # not connected since this process started
         self._update_indirect_contacts(now_ms)
         first = None
         if not self._voters_started:
@@ -372,7 +372,7 @@ class Coordination:
         if controller == self.name:
             now_ms = self._clock_ms()
             unseen = {name for name, contact in self._contacts.items() if not contact.connected}
-            self._contacts |= dict.fromkeys(unseen, Contact(False, now_ms))
+            self._contacts |= dict.fromkeys(unseen, Contact(connected=False, since_ms=now_ms))
         self.controller = controller
         self._report_connections()
 
@@ -387,12 +387,12 @@ class Coordination:
     # ------------------------------------------------------------ LinkReceiver
 
     def on_connected(self, node: str) -> None:
-        self._contact(node, True)
+        self._contact(node, connected=True)
         if self.view.founded:
             self._share(node)  # A joining node may know no other node.
 
     def on_disconnected(self, node: str) -> None:
-        self._contact(node, False)
+        self._contact(node, connected=False)
 
     def on_messages(self, node: str, payloads: Sequence[bytes]) -> None:
         for payload in payloads:

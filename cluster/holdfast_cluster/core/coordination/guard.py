@@ -158,7 +158,7 @@ class Guard:
                 raw["serialized"] = (message.data, True, True)
             self._answer(sender, raw, last.index)
         else:
-            self._answer(sender, raw, 0)
+            self._answer(sender, raw, matched=0)
 
     def _answer(self, sender: str, raw: RawMessage, matched: int) -> None:
         self._matched = matched

@@ -288,7 +288,7 @@ class _GuardedTransport(Transport):  # type: ignore[misc]
         if message.get("serialized", ...) is None:
             # The snapshot is not ready. pysyncobj would resend this message in a loop until the next heartbeat unless
             # the peer is disconnected, so disconnect it until the next step.
-            self.set_connected(node.id, False)
+            self.set_connected(node.id, connected=False)
             self.held_back.add(node.id)
         return True
 

@@ -41,7 +41,15 @@ class HttpServer(ServerState):
 
     async def start(self, host: str, port: int, tls: Tls | None = None, *, shared: bool = False) -> int:
         """Listen, and return the bound port. With ``shared``, other processes listen on it too. Raises OSError."""
-        self._server = Listener(self.name, lambda: Http1Connection(self), host, port, tls, BACKLOG, shared=shared)
+        self._server = Listener(
+            what=self.name,
+            make=lambda: Http1Connection(self),
+            host=host,
+            port=port,
+            tls=tls,
+            backlog=BACKLOG,
+            shared=shared,
+        )
         self.port = self._server.port
         self._sweep()
         return self.port

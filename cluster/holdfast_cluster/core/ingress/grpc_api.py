@@ -156,10 +156,10 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
         return pb.StreamUrl(url=issued.url, path=issued.path, expires_at_ms=issued.expires_ms)
 
     async def ResolveAwakeable(self, request: pb.ResolveAwakeableRequest, context: Context) -> pb.CompletionResponse:
-        return await self._complete(context, request.awakeable_id, request.value, None)
+        return await self._complete(context, request.awakeable_id, request.value, reason=None)
 
     async def RejectAwakeable(self, request: pb.RejectAwakeableRequest, context: Context) -> pb.CompletionResponse:
-        return await self._complete(context, request.awakeable_id, None, request.message)
+        return await self._complete(context, request.awakeable_id, value=None, reason=request.message)
 
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.CompletionResponse:
         def start(future: asyncio.Future[pb.CompletionResponse]) -> FutureSignal:
@@ -171,11 +171,11 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             self._ingress.signal(
                 signal,
                 invocation_id,
-                request.name,
-                value,
-                reason,
-                key,
-                grpc_caller(),
+                name=request.name,
+                value=value,
+                reason=reason,
+                idempotency_key=key,
+                caller=grpc_caller(),
                 as_operator=_is_operator(context),
                 start=_run_start(self._ingress, request),
             )
@@ -188,7 +188,15 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             headers = payloads.of_grpc((name.lower(), value) for name, value in request.headers.items())
             key = request.idempotency_key if request.HasField("idempotency_key") else None
             retention_ms = request.retention_ms or None
-            event = Event(request.event, request.key, request.value, headers, key, retention_ms, request.token)
+            event = Event(
+                name=request.event,
+                key=request.key,
+                value=request.value,
+                headers=headers,
+                idempotency_key=key,
+                retention_ms=retention_ms,
+                token=request.token,
+            )
             publishing = FuturePublish(self._ingress, event, future)
             self._ingress.publish(publishing, event, grpc_caller())
             return publishing

@@ -247,11 +247,27 @@ class IngressHttp:
                 invocation_id = self._named(route.coordinates, caller)
                 start = self._run_start(route.coordinates, request, caller)
                 key = _idempotency_key(request)
-                ingress.signal(signal, invocation_id, name, value, reason, key, caller, start=start)
+                ingress.signal(
+                    signal,
+                    invocation_id,
+                    name=name,
+                    value=value,
+                    reason=reason,
+                    idempotency_key=key,
+                    caller=caller,
+                    start=start,
+                )
                 responder.on_disconnect = signal.abandon
             case routes.Publish(event=name, key=key, retention_ms=retention_ms):
                 headers = self._headers.of_http(request.headers, request.target, ())
-                event = Event(name, key, self._value(request), headers, _idempotency_key(request), retention_ms)
+                event = Event(
+                    name=name,
+                    key=key,
+                    value=self._value(request),
+                    headers=headers,
+                    idempotency_key=_idempotency_key(request),
+                    retention_ms=retention_ms,
+                )
                 publishing = HttpPublish(ingress, event, responder)
                 responder.on_disconnect = publishing.abandon
                 ingress.publish(publishing, event, caller)
@@ -345,7 +361,14 @@ class IngressHttp:
                 raise bad_request(f"last-event-id {last[:40].decode('latin-1')!r} is not an event id of this stream")
             offset = int(last) + 1
         is_browser = b"text/event-stream" in request.headers.get(b"accept", b"")
-        EventStream(self._ingress, responder, invocation_id, offset, is_browser, authorize)
+        EventStream(
+            ingress=self._ingress,
+            responder=responder,
+            invocation_id=invocation_id,
+            offset=offset,
+            is_browser=is_browser,
+            authorize=authorize,
+        )
 
     def _run_start(self, coordinates: routes.Coordinates, request: Request, caller: Caller) -> Invoke | None:
         """Return the call of the run that a signal starts if its key has none. Raises IngressError."""

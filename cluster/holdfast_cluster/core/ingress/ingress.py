@@ -275,7 +275,16 @@ class Ingress:
         latency = self.requests.latency.of(service, handler)
         allowed_secrets = secrets_allowed_by(resolved.service.metadata, resolved.handler.metadata)
         answer = response_type(resolved.handler.output)
-        return Callee(resolved, call, answer, f"{service}/{handler}", may_exist, latency, allowed_secrets, as_restate)
+        return Callee(
+            resolved=resolved,
+            call=call,
+            response_type=answer,
+            name=f"{service}/{handler}",
+            may_exist=may_exist,
+            latency=latency,
+            allowed_secrets=allowed_secrets,
+            as_restate=as_restate,
+        )
 
     def retry_after_catch_up(self, again: Callable[[], None], error: Unregistered) -> None:
         """Call ``again`` once this node's catalog has caught up, because the unknown service may just have been

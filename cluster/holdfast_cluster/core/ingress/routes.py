@@ -262,7 +262,7 @@ def _coordinates(target: list[str], segments: list[str]) -> Coordinates:
         case ["invocation", invocation_id]:
             return ById(invocation_id)
         case ["invocation", service, handler, idempotency_key]:
-            return ByIdempotencyKey(service, None, handler, idempotency_key)
+            return ByIdempotencyKey(service, key=None, handler=handler, idempotency_key=idempotency_key)
         case ["invocation", service, key, handler, idempotency_key]:
             return ByIdempotencyKey(service, key, handler, idempotency_key)
         case ["workflow", name, key]:

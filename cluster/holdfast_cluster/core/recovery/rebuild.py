@@ -177,7 +177,15 @@ async def rebuild(
                 record_event(stores[CATALOG_PARTITION], now_ms, "ClusterRecovered", target, detail)
             repairs = None
             if repartitions:
-                start_index = await _repartition(directory, stores, groups, partitions, start_index, now_ms, progress)
+                start_index = await _repartition(
+                    directory,
+                    stores,
+                    groups=groups,
+                    partitions=partitions,
+                    index=start_index,
+                    now_ms=now_ms,
+                    progress=progress,
+                )
             elif stores:
                 progress("repairing the partitions")
                 repairs = repair(stores, start_index, now_ms)

@@ -146,4 +146,13 @@ def _open(path: Path, stack: ExitStack) -> Survivor:
         warnings.append(f"{path} was already recovered as cluster {successor!r}, and has nothing that happened there")
     generation = read_generation(disk, str(path))
     predecessors = read_predecessors(disk, str(path))
-    return Survivor(path, identity, partitions, wal, warnings, predecessors, generation, is_replaced=bool(successor))
+    return Survivor(
+        path=path,
+        identity=identity,
+        partitions=partitions,
+        wal=wal,
+        warnings=warnings,
+        predecessors=predecessors,
+        generation=generation,
+        is_replaced=bool(successor),
+    )

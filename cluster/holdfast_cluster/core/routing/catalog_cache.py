@@ -75,7 +75,12 @@ class CatalogCache:
         if index > self.index:
             self.index = index
             self.catalog = Catalog.of(
-                rows.deployments, self.catalog.defaults, rows.overrides, rows.limits, index, rows.namespaces
+                rows.deployments,
+                self.catalog.defaults,
+                overrides=rows.overrides,
+                limits=rows.limits,
+                version=index,
+                namespaces=rows.namespaces,
             )
             self.changed.notify()
 

@@ -77,10 +77,10 @@ def open_security(config: Config) -> Security:
             logger.warning("%s: every user of this machine may read %s; chmod o-r %s", setting, path, path)
     provider = open_provider(given.sign_on) if given.sign_on else None
     return Security(
-        Tls(clients, protocols=("http/1.1",)) if given.certificate else None,
-        Tls(nodes) if given.node_certificate else None,
-        Tls(TlsFiles(given.node_certificate, given.node_key, given.endpoint_ca)),
-        Tokens(given.tokens or None, provider) if given.tokens or provider else None,
-        RequestIdentity(given.identity_key) if given.identity_key else None,
-        provider,
+        clients=Tls(clients, protocols=("http/1.1",)) if given.certificate else None,
+        nodes=Tls(nodes) if given.node_certificate else None,
+        endpoints=Tls(TlsFiles(given.node_certificate, given.node_key, given.endpoint_ca)),
+        tokens=Tokens(given.tokens or None, provider) if given.tokens or provider else None,
+        identity=RequestIdentity(given.identity_key) if given.identity_key else None,
+        provider=provider,
     )

@@ -72,4 +72,4 @@ class SiblingStatus:
         """Return the response of each other process that should be running, or None if it does not respond."""
         wanted, members = self._layout.server.node.processes, self._metadata.view.nodes
         names = [name for name, number in self._layout.siblings.items() if number < wanted or name in members]
-        return await self._others.call_each(names, method, None, seconds_max=seconds_max)
+        return await self._others.call_each(names, method, request=None, seconds_max=seconds_max)

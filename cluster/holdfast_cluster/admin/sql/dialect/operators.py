@@ -96,7 +96,7 @@ def _with_times(operator: str, left: Typed, right: Typed) -> Typed | None:
     if left.type not in TIMES or operator not in "+-":
         return None
     if right.type in INTERVALS:
-        return shift(left, 0, f"{operator}{milliseconds(right)}")
+        return shift(left, months=0, milliseconds_sql=f"{operator}{milliseconds(right)}")
     if left.type is Type.DATE and right.type in INTEGERS:
         return Typed(invoke(runtime.days_later, left.sql, f"{operator}{right.sql}"), Type.DATE)
     if operator == "+" or right.type not in TIMES:

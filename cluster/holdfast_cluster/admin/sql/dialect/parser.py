@@ -177,7 +177,7 @@ class _Parser:
         where = self._expression() if self._accept("where") else None
         group = self._expressions() if self._accept("group", "by") else ()
         having = self._expression() if self._accept("having") else None
-        return s.Select(distinct, items, sources, where, group, having)
+        return s.Select(distinct=distinct, items=items, sources=sources, where=where, group=group, having=having)
 
     def _item(self) -> s.Item | s.Star:
         if self._accept("*"):
@@ -436,7 +436,9 @@ class _Parser:
             condition = self._expression()
             self._expect(")")
         window = self._enclosed(self._window) if self._accept("over") else None
-        return s.FunctionCall(name, arguments, distinct, order, condition, window)
+        return s.FunctionCall(
+            name=name, arguments=arguments, distinct=distinct, order=order, filter=condition, window=window
+        )
 
     def _arguments(self, name: str) -> tuple[str, tuple[s.Expression, ...]]:
         """Parse a call's arguments and return them with the function's name. EXTRACT and POSITION become the ordinary

@@ -31,7 +31,7 @@ class Translator:
         self.context = Context(now, lambda query, scope: self._query(query, scope, scope.common_tables))
 
     def statement(self, query: s.Query) -> Relation:
-        return self._query(query, None, {})
+        return self._query(query, outer=None, tables={})
 
     def _query(self, query: s.Query, outer: Scope | None, tables: CommonTables) -> Relation:
         tables = dict(tables)
@@ -138,7 +138,9 @@ class _Select:
             alias = alias_of(select.sources[0])
             if not {field.value.sql for field in fields} <= {f'{alias}."id"', *(key.sql for key, _ in keys)}:
                 ordered = order_by([sort_key(not_a_position(key), key, ordering) for key, ordering in keys])
-                return Relation(shortcuts.ids_first(items, self._from, alias, where, ordered, limit), fields)
+                return Relation(
+                    shortcuts.ids_first(items, self._from, alias=alias, where=where, order=ordered, limit=limit), fields
+                )
         ordered = order_by([sort_key(self._position(key, fields), key, ordering) for key, ordering in keys])
         distinct = "DISTINCT " if select.distinct else ""
         sql = f"SELECT {distinct}{items}{self._from}{where}{group}{having}{ordered}{limit}"
@@ -165,7 +167,7 @@ class _Select:
         scope.aliases = {}
         if isinstance(item.value, s.Name) and not item.has_alias and (field := scope.find(item.value)):
             return field
-        return Field(None, item.name, self._expressions.translate(item.value))
+        return Field(table=None, name=item.name, value=self._expressions.translate(item.value))
 
     def _where(self) -> str:
         scope, terms = self._scope, []
@@ -261,7 +263,10 @@ def _values(body: s.Values, expressions: Expressions) -> Relation:
     ]
     rows = ", ".join(f"({', '.join(value.sql for value in row)})" for row in zip(*columns, strict=True))
     items = ", ".join(f"column{place + 1} AS c{place}" for place in range(len(columns)))
-    fields = [Field(None, f"column{place + 1}", Typed(f"c{place}", each[0].type)) for place, each in enumerate(columns)]
+    fields = [
+        Field(table=None, name=f"column{place + 1}", value=Typed(f"c{place}", each[0].type))
+        for place, each in enumerate(columns)
+    ]
     return Relation(f"SELECT {items} FROM (VALUES {rows})", tuple(fields), "select")
 
 
@@ -286,6 +291,7 @@ def _set_operation(operator: str, left: Relation, right: Relation) -> Relation:
         is_unchanged = all(value.sql == f"c{place}" for place, value in enumerate(values))
         operands.append(relation.sql if is_unchanged and relation.form in forms else _wrapped(relation, values).sql)
     fields = [
-        Field(None, field.name, Typed(f"c{place}", pairs[place][0].type)) for place, field in enumerate(left.fields)
+        Field(table=None, name=field.name, value=Typed(f"c{place}", pairs[place][0].type))
+        for place, field in enumerate(left.fields)
     ]
     return Relation(f" {operator} ".join(operands), tuple(fields), "compound")

@@ -94,7 +94,7 @@ def _table_columns(table: str, alias: str) -> list[Field]:
         id_sql = f'{alias}."id"' if table in INVOCATIONS and column.name == "attributes" else None
         sql = f'{alias}."{column.name}"'
         value = Typed(sql, column.type, origin=origin, nullable=origin not in NOT_NULL, id_sql=id_sql)
-        fields.append(Field(None, column.name, value))
+        fields.append(Field(table=None, name=column.name, value=value))
     return fields
 
 
@@ -105,9 +105,9 @@ def _json_each(call: s.FunctionCall, alias: str, expressions: Expressions) -> tu
     arguments = [document(value, call.name), *(convert(each, Type.TEXT, call.name).sql for each in path)]
     member = f"iif({alias}.type IN ('true', 'false'), {alias}.type, {alias}.value)"
     return f"json_each({', '.join(arguments)})", [
-        Field(None, "key", Typed(f"{alias}.key", Type.SCALAR)),
-        Field(None, "value", Typed(member, Type.SCALAR)),
-        Field(None, "type", Typed(f"{alias}.type", Type.TEXT)),
+        Field(table=None, name="key", value=Typed(f"{alias}.key", Type.SCALAR)),
+        Field(table=None, name="value", value=Typed(member, Type.SCALAR)),
+        Field(table=None, name="type", value=Typed(f"{alias}.type", Type.TEXT)),
     ]
 
 
@@ -143,4 +143,4 @@ def _merged(join: str, left: Field, right: Field) -> Field:
     if join != "full":
         return right if join == "right" else left
     first, second = unify([left.value, right.value], "USING")
-    return Field(None, left.name, Typed(f"coalesce({first.sql}, {second.sql})", first.type))
+    return Field(table=None, name=left.name, value=Typed(f"coalesce({first.sql}, {second.sql})", first.type))

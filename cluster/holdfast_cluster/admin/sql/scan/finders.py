@@ -100,7 +100,7 @@ def find_attributes(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[str, str, bytes, Any]]]:
     """Yield each attribute as (name, value, the invocation's sub, row)."""
-    return by_object(t.ATTRIBUTES)(part, Lookup(None, lookup.attribute, lookup.value), start, columns)
+    return by_object(t.ATTRIBUTES)(part, Lookup(ids=None, service=lookup.attribute, key=lookup.value), start, columns)
 
 
 def find_logs(

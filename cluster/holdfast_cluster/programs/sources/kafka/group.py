@@ -278,7 +278,14 @@ class GroupMember:
             bookmark = bookmarks.get(tp, pb.KafkaBookmark())
             last = bookmark.last if bookmark.sequence == sequence and bookmark.HasField("last") else None
             successor = None if is_bound(sequence) else Committed(log.end, new_sequence(log.identity))
-            self._active[tp] = _PartitionState(sequence, offset, offset, last, successor, time.monotonic())
+            self._active[tp] = _PartitionState(
+                sequence=sequence,
+                committed=offset,
+                fetched=offset,
+                last=last,
+                successor=successor,
+                active_at=time.monotonic(),
+            )
             del self._pending[tp]
             self._set_bookmark(tp, offsets[tp], last)
             self._events.append(Started(tp, offset, sequence, start.lost))

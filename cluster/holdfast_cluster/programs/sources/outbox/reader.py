@@ -102,7 +102,14 @@ class Delivery:
         """``refused`` gets a row, the error, and whether the row may have been accepted before. It returns the reason
         to store, or None if the row is to wait."""
         self.producer = producer
-        self.feed = Feed(self, f"outbox/{producer}", 0, name, self._on_refusal, history)
+        self.feed = Feed(
+            connection=self,
+            producer=f"outbox/{producer}",
+            position=0,
+            name=name,
+            on_refusal=self._on_refusal,
+            history=history,
+        )
         self.rows: OrderedDict[int, Row] = OrderedDict()
         """The rows in flight, by ascending offset."""
         self._connection = connection

@@ -53,7 +53,7 @@ GET = c.StoredFrame(
 SET = c.StoredFrame(
     M.SET_STATE, pb.SetStateCommandMessage(key=b"value", value=pb.Value(content=b"7")).SerializeToString()
 )
-GREET = c.Target("greeter", "greet", None, c.HandlerType.SERVICE)
+GREET = c.Target("greeter", "greet", key=None, type=c.HandlerType.SERVICE)
 CALL = c.StoredFrame(
     M.CALL,
     pb.CallCommandMessage(
@@ -74,7 +74,7 @@ def fresh(number: int) -> bytes:
 def greet(number: int) -> Records:
     invocation_id = fresh(number)
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=(OUTPUT, END), deployment="dp_1"),)
 
 
 def counter(number: int) -> Records:
@@ -82,7 +82,7 @@ def counter(number: int) -> Records:
     invocation_id = partition_key_of("counter", key).to_bytes(8, "big") + fresh(number)[8:]
     target = c.Target("counter", "add", key, c.HandlerType.EXCLUSIVE)
     yield (c.Invoke(invocation_id, target, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(invocation_id, 1, (GET, SET, OUTPUT, END), "dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=(GET, SET, OUTPUT, END), deployment="dp_1"),)
 
 
 def steps3(number: int) -> Records:
@@ -92,16 +92,20 @@ def steps3(number: int) -> Records:
         run = pb.RunCommandMessage(result_completion_id=step, name="step").SerializeToString()
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=b'"done"').SerializeToString()
         frames = c.StoredFrame(M.RUN, run), c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal)
-        yield (c.Effects(invocation_id, 1, frames, "dp_1"),)
-    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
+        yield (c.Effects(invocation_id, attempt=1, frames=frames, deployment="dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=(OUTPUT, END), deployment="dp_1"),)
 
 
 def call(number: int) -> Records:
     invocation_id = fresh(number)
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(invocation_id, 1, (CALL,), "dp_1"),)
-    yield (c.Effects(bytes(8) + _first_callee(invocation_id, GREET)[8:], 1, (OUTPUT, END), "dp_1"),)
-    yield (c.Effects(invocation_id, 1, (OUTPUT, END), "dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=(CALL,), deployment="dp_1"),)
+    yield (
+        c.Effects(
+            bytes(8) + _first_callee(invocation_id, GREET)[8:], attempt=1, frames=(OUTPUT, END), deployment="dp_1"
+        ),
+    )
+    yield (c.Effects(invocation_id, attempt=1, frames=(OUTPUT, END), deployment="dp_1"),)
 
 
 def send(number: int) -> Records:
@@ -113,9 +117,9 @@ def send(number: int) -> Records:
     )
     sent = c.StoredFrame(M.ONE_WAY_CALL, command.SerializeToString(), c.ResolvedCall(target, 0, DAY_MS))
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
-    yield (c.Effects(invocation_id, 1, (sent, OUTPUT, END), "dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=(sent, OUTPUT, END), deployment="dp_1"),)
     callee = _first_callee(invocation_id, target)
-    yield (c.Effects(callee, 1, (OUTPUT, END), "dp_1"),)
+    yield (c.Effects(callee, attempt=1, frames=(OUTPUT, END), deployment="dp_1"),)
 
 
 def sleep(number: int) -> Records:
@@ -124,7 +128,7 @@ def sleep(number: int) -> Records:
     suspension = pb.SuspensionMessage(waiting_completions=[1]).SerializeToString()
     yield (c.Invoke(invocation_id, GREET, INPUT, journal_retention_ms=DAY_MS, request=number + 1),)
     frames = c.StoredFrame(M.SLEEP, sleeping), c.StoredFrame(M.SUSPENSION, suspension)
-    yield (c.Effects(invocation_id, 1, frames, "dp_1"),)
+    yield (c.Effects(invocation_id, attempt=1, frames=frames, deployment="dp_1"),)
     yield (c.TimerFired(due_ms, timer(TimerKind.SLEEP, invocation_id, 1)),)
     yield (c.Effects(invocation_id, 2, (OUTPUT, END), "dp_1"),)
 
@@ -133,26 +137,28 @@ def checkout(number: int) -> Records:
     """A workflow with a random key: four steps of 1 kB, its status as state, and a call to one of 100 objects."""
     key = hashlib.md5(b"%d" % number, usedforsecurity=False).hexdigest()
     target = c.Target("checkout", "run", key, c.HandlerType.WORKFLOW_RUN)
-    invocation_id = invocation_id_of(target, None, b"")
+    invocation_id = invocation_id_of(target, idempotency_key=None, fresh=b"")
     order = pb.Value(content=hashlib.shake_128(key.encode()).hexdigest(500).encode())  # Zeros compress too well.
     stock = c.Target("inventory", "reserve", f"sku-{number % 100}", c.HandlerType.EXCLUSIVE)
     body = pb.InputCommandMessage(value=order).SerializeToString()
     yield (c.Invoke(invocation_id, target, body, completion_retention_ms=DAY_MS, journal_retention_ms=DAY_MS),)
     for step in (3, 4, 5, 6):
         run = pb.RunCommandMessage(result_completion_id=step, name="step").SerializeToString()
-        yield (c.Effects(invocation_id, 1, (SET, c.StoredFrame(M.RUN, run)), "dp_1"),)
+        yield (c.Effects(invocation_id, attempt=1, frames=(SET, c.StoredFrame(M.RUN, run)), deployment="dp_1"),)
         proposal = pb.ProposeRunCompletionMessage(result_completion_id=step, value=order.content)
         yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.PROPOSE_RUN_COMPLETION, proposal.SerializeToString()),)),)
     yield (c.Effects(invocation_id, 1, (c.StoredFrame(M.CALL, CALL.body, c.ResolvedCall(stock, 0, DAY_MS)),)),)
     callee = _first_callee(invocation_id, stock)
-    yield (c.Effects(callee, 1, (GET, SET, OUTPUT, END), "dp_1"),)
+    yield (c.Effects(callee, attempt=1, frames=(GET, SET, OUTPUT, END), deployment="dp_1"),)
     output = c.StoredFrame(M.OUTPUT, pb.OutputCommandMessage(value=order).SerializeToString())
     yield (c.Effects(invocation_id, 1, (SET, output, END)),)
 
 
 def _first_callee(caller: bytes, target: c.Target) -> bytes:
     """Return the id that the state machine gives to the first call that ``caller`` makes."""
-    return invocation_id_of(target, None, callee_fresh_id(caller, FIRST_RUN, task=0, rank=1, target=target))
+    return invocation_id_of(
+        target, idempotency_key=None, fresh=callee_fresh_id(caller, FIRST_RUN, task=0, rank=1, target=target)
+    )
 
 
 WORKLOADS: dict[str, tuple[Callable[[int], Records], float | None]] = {

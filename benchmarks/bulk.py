@@ -81,7 +81,15 @@ class Bench:
         value, unit = work(count)
         node, app = cpu_seconds(self._node.pid) - node, cpu_seconds(self._app.pid) - app
         per_item = 1e6 / count
-        return Row(what, count, round(value, 3), unit, target, round(node * per_item, 1), round(app * per_item, 1))
+        return Row(
+            what,
+            count,
+            round(value, 3),
+            unit,
+            target=target,
+            node_cpu_us=round(node * per_item, 1),
+            app_cpu_us=round(app * per_item, 1),
+        )
 
     def sends(self, count: int, handled: int) -> tuple[float, str]:
         """Send ``count`` calls, and wait until the app has handled ``handled`` in total."""

@@ -49,7 +49,7 @@ from holdfast_proto.framing import MessageType as M
 IN_FLIGHT = 64
 ROUNDS = 9
 CALLS = 6_400
-TARGET = c.Target("greeter", "greet", None, c.HandlerType.SERVICE)
+TARGET = c.Target("greeter", "greet", key=None, type=c.HandlerType.SERVICE)
 INPUT = pb.InputCommandMessage(value=pb.Value(content=b'"Ada"')).SerializeToString()
 ENDED = (
     c.StoredFrame(M.OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=b'"Hello Ada"')).SerializeToString()),
@@ -150,7 +150,7 @@ async def waiting_cost(partition: Partition, waiting: int, keys: int) -> list[Ro
 @contextmanager
 def restate(installed: Path, directory: Path) -> Iterator[Running | None]:
     """Run Restate; yields None if it is not installed."""
-    system = Restate(installed, "javascript", 1, directory, VQUEUES)
+    system = Restate(installed, "javascript", nodes=1, directory=directory, settings=VQUEUES)
     if not system.is_installed:
         yield None
         return

@@ -65,7 +65,14 @@ def measure(cluster: LogCluster, groups: int, seconds: float, console: Console) 
     with console.status("measuring"):
         idle = shares(pids, seconds)
     return [
-        Row(groups, name, round(b, 4), round(i, 4), round(silent_after, 1), round(resident_mib(pid), 1))
+        Row(
+            groups,
+            node=name,
+            busy_share=round(b, 4),
+            idle_share=round(i, 4),
+            silent_after_s=round(silent_after, 1),
+            rss_mib=round(resident_mib(pid), 1),
+        )
         for name, b, i, pid in zip(cluster.names, busy, idle, pids, strict=True)
     ]
 

@@ -135,7 +135,15 @@ async def _measure(running: Running, options: argparse.Namespace) -> list[Row]:
     p99_ms = statistics.quantiles(sustained, n=100, method="inclusive")[98] * 1e3
     cpu = node_cpu / completed * 1e6, app_cpu / completed * 1e6
     return [
-        Row("peak", 256, peak.calls_per_s, "completions/s", "", peak.node_cpu_us, peak.app_cpu_us),
+        Row(
+            "peak",
+            256,
+            peak.calls_per_s,
+            "completions/s",
+            target="",
+            node_cpu_us=peak.node_cpu_us,
+            app_cpu_us=peak.app_cpu_us,
+        ),
         Row("sends accepted", accepted, accepted / seconds, "sends/s"),
         Row("sends refused with 429", refused, refused / seconds, "sends/s"),
         Row(f"at {options.multiple:g} times the peak", int(completed), rate, "completions/s", "", *cpu),

@@ -54,30 +54,32 @@ class Bench:
         started, used = time.perf_counter(), cpu_seconds(self._node.pid)
         self._sleep(count, time.time() + NIGHT_SECONDS, 0)
         took = time.perf_counter() - started
-        yield self._row("parked", count, count / took, "/s", "", used)
+        yield self._row("parked", count, count / took, unit="/s", target="", used_before=used)
         yield from self._memory("", count)
 
         self._node.kill()
         started = time.perf_counter()
         self._node.start()
         self._cluster.wait_until_ready([0])
-        yield self._row("restart", count, time.perf_counter() - started, "s", "", 0)
+        yield self._row("restart", count, time.perf_counter() - started, unit="s", target="", used_before=0)
 
         self._sleep(wakes, time.time() + SECONDS_TO_PARK + wakes / PARKED_PER_SECOND, 1 / options.rate)
         yield from self._memory(" again", count + wakes)
         used = cpu_seconds(self._node.pid)
         late = self._lateness(wakes)
-        yield self._row("wake", wakes, late * 1e3, "ms late", "<= 250 ms", used)
+        yield self._row("wake", wakes, late * 1e3, unit="ms late", target="<= 250 ms", used_before=used)
 
     def _row(self, what: str, count: int, value: float, unit: str, target: str, used_before: float) -> Row:
         used = cpu_seconds(self._node.pid) - used_before
-        return Row(what, count, round(value, 3), unit, target, round(1e6 * used / count, 1))
+        return Row(what, count, round(value, 3), unit, target=target, node_cpu_us=round(1e6 * used / count, 1))
 
     def _memory(self, again: str, count: int) -> Iterator[Row]:
         time.sleep(WRITE_BACK_SECONDS)
         pid = self._node.pid
-        yield Row("memory" + again, count, round(private_mib(pid), 1), "MiB", "1,000,000 in < 1,536 MiB", 0)
-        yield Row("mapped" + again, count, round(mapped_mib(pid), 1), "MiB", "", 0)
+        yield Row(
+            "memory" + again, count, round(private_mib(pid), 1), "MiB", target="1,000,000 in < 1,536 MiB", node_cpu_us=0
+        )
+        yield Row("mapped" + again, count, round(mapped_mib(pid), 1), "MiB", target="", node_cpu_us=0)
 
     def _lateness(self, count: int) -> float:
         late: list[float] = []

@@ -69,10 +69,10 @@ class Sources:
         try:
             self.warm_up()
             for _ in range(options.rounds):
-                sends = measured("sends", count, "", self.sends_rate)
+                sends = measured("sends", count, target="", work=self.sends_rate)
                 yield sends
                 yield measured("kafka", count, f">= {0.7 * sends.value:,.0f}/s", self.kafka_rate)
-                yield measured("outbox", count, "", self.outbox_rate)
+                yield measured("outbox", count, target="", work=self.outbox_rate)
         finally:
             self.kafka.stop()
             self.outbox.stop()

@@ -82,7 +82,7 @@ async def main(arguments: argparse.Namespace) -> None:
             ("middle 100", by_place),
             ("next 100", NEWEST.replace(LIST, f"{LIST} WHERE {behind}")),
         ):
-            without, _ = await beside(running, None, arguments)
+            without, _ = await beside(running, statement=None, arguments=arguments)
             during, (first, *took) = await beside(running, statement, arguments)
             alone = statistics.median(ask(port, statement)[0] for _ in range(5))
             print(

@@ -58,7 +58,7 @@ async def _compare(client: Client, what: str, in_flight: int, each: int, rounds:
 
 async def measure(options: argparse.Namespace, cluster: Cluster) -> list[Row]:
     async with Client(cluster.grpc[0]) as client:
-        alone = await _compare(client, "latency", 1, 1, options.requests)
+        alone = await _compare(client, "latency", in_flight=1, each=1, rounds=options.requests)
         return alone + await _compare(client, "concurrent", options.in_flight, max(options.requests // 100, 1), ROUNDS)
 
 

@@ -574,18 +574,18 @@ class Session(Flow):
         if not (hello.stream_credit_bytes and hello.session_credit_bytes):
             raise SessionViolation("the hello gives no credit (stream_credit_bytes, session_credit_bytes: at least 1)")
         self.peer = Limits(
-            min(hello.stream_credit_bytes, CREDIT_BYTES_MAX),
-            min(hello.session_credit_bytes, CREDIT_BYTES_MAX),
-            min(hello.frame_bytes_max or FRAME_BYTES_MAX, FRAME_BYTES_MAX),
-            hello.streams_max,
-            hello.log_level,
-            hello.watches_threads,
-            hello.pipelines,
-            hello.finds_steps,
-            hello.isolates_suspects,
-            hello.invitations,
-            hello.concurrency,
-            hello.checks_journals,
+            stream_credit_bytes=min(hello.stream_credit_bytes, CREDIT_BYTES_MAX),
+            session_credit_bytes=min(hello.session_credit_bytes, CREDIT_BYTES_MAX),
+            frame_bytes_max=min(hello.frame_bytes_max or FRAME_BYTES_MAX, FRAME_BYTES_MAX),
+            streams_max=hello.streams_max,
+            log_level=hello.log_level,
+            watches_threads=hello.watches_threads,
+            pipelines=hello.pipelines,
+            finds_steps=hello.finds_steps,
+            isolates_suspects=hello.isolates_suspects,
+            invitations=hello.invitations,
+            concurrency=hello.concurrency,
+            checks_journals=hello.checks_journals,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)

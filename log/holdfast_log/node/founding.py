@@ -132,7 +132,7 @@ class NewWal:
 
     def finish(self) -> None:
         """Mark everything written as durable."""
-        self._wal.write([Record(NO_PARTITION, RecordKind.CLOSED, 0, 0)])
+        self._wal.write([Record(NO_PARTITION, RecordKind.CLOSED, term=0, index=0)])
 
     def close(self) -> None:
         self._wal.close()

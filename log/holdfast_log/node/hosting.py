@@ -124,9 +124,9 @@ class Hosting:
     def _found_group(self, group: int, index: PartitionIndex, configuration: Configuration, *, lost: bool) -> Replica:
         """Write the first records of a group that is new to the WAL, and return its replica."""
         index.memberships.append((0, encode_configuration(configuration)))
-        records = [Record(group, RecordKind.BOUNDS, 0, 0, index.bounds().encode())]
+        records = [Record(group, RecordKind.BOUNDS, term=0, index=0, payload=index.bounds().encode())]
         if lost:  # in the same flush, so that no restart mistakes this disk for an intact one
-            records.append(Record(group, RecordKind.FLAG, 0, 1))
+            records.append(Record(group, RecordKind.FLAG, term=0, index=1))
         self._host.write(records)
         return self._replica(group, index, lost=lost)
 

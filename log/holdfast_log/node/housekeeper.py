@@ -175,7 +175,14 @@ class Housekeeper:
             return
         self._on_moved(
             [
-                Record(location.partition, entry.kind, entry.term, entry.index, entry.payload, FLAG_MOVED)
+                Record(
+                    location.partition,
+                    entry.kind,
+                    entry.term,
+                    index=entry.index,
+                    payload=entry.payload,
+                    flags=FLAG_MOVED,
+                )
                 for location, entry in zip(locations, entries, strict=True)
             ]
         )

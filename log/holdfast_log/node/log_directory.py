@@ -94,7 +94,7 @@ def open_log_directory(
         raise
     if wal.torn_bytes:
         logger.warning("discarded %d bytes of a flush that a crash had interrupted", wal.torn_bytes)
-    return LogDirectory(path, identity, disk, lock, wal, wal.is_new and not claim.fresh, starts)
+    return LogDirectory(path, identity, disk, lock=lock, wal=wal, lost=wal.is_new and not claim.fresh, starts=starts)
 
 
 def _is_shared(identity: NodeIdentity, partitions: int, wal: Wal) -> bool:

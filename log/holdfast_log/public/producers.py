@@ -67,11 +67,11 @@ class Producer:
             if start >= stop:
                 continue
             if at < start:
-                found.append(Appended(at, start - at, None))
+                found.append(Appended(at, start - at, first_offset=None))
             found.append(Appended(start, stop - start, offset + start - sequence))
             at = stop
         if at < end:
-            found.append(Appended(at, end - at, None))
+            found.append(Appended(at, end - at, first_offset=None))
         return found
 
 

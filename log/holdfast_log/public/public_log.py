@@ -119,7 +119,9 @@ class PublicLog:
     def confirm(self, done: Callable[[], None], failed: Failed) -> None:
         """Call ``done`` once this leader has applied everything acknowledged before this call. Raises LogError."""
         proposals = self._serving()
-        proposals.add(Append(b"", 0, 0, (), 0, lambda _: done(), failed))
+        proposals.add(
+            Append(producer_id=b"", first_sequence=0, count=0, records=(), size=0, done=lambda _: done(), failed=failed)
+        )
         self._schedule_flush()
 
     def confirm_read(self, done: Callable[[], None], failed: Failed) -> None:
@@ -306,7 +308,7 @@ class PublicLog:
     def _find(self, producer_id: bytes, first_sequence: int, count: int) -> Sequence[Appended]:
         known = self.state.producers.get(producer_id)
         if known is None:  # evicted since the request was admitted
-            return (Appended(first_sequence, count, None),)
+            return (Appended(first_sequence, count, first_offset=None),)
         return known.find(first_sequence, count)
 
 
@@ -330,7 +332,7 @@ def write_snapshot(disk: Disk, path: str, log: int, index: int) -> None:
     """Write a snapshot which states that the entries of ``log`` up to ``index`` are not needed. Raises OSError."""
     handle = disk.create(path)
     try:
-        write_all(disk, handle, [msgspec.json.encode(_Snapshot(SNAPSHOT_FORMAT, log, index))], 0)
+        write_all(disk, handle, [msgspec.json.encode(_Snapshot(SNAPSHOT_FORMAT, log, index))], offset=0)
     finally:
         disk.close(handle)
 

@@ -57,4 +57,4 @@ class RecentEntries:
         self._entries, self._offsets, self._start, self._bytes = [], [], 0, 0
 
 
-_DROPPED = StoredRecords(0, RecordsHeader(0, 0, (), 0), b"")
+_DROPPED = StoredRecords(0, RecordsHeader(first_offset=0, count=0, appends=(), lengths_at=0), b"")

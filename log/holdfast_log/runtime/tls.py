@@ -135,7 +135,9 @@ class Tls:
             logger.warning(
                 "certificate %s expires at %s; no one can connect to this node after that", files.certificate, when
             )
-        return TlsMaterial(certificate, contents[files.key], contents[files.ca], expires, server, client)
+        return TlsMaterial(
+            certificate, key=contents[files.key], ca=contents[files.ca], expires_at=expires, server=server, dials=client
+        )
 
 
 def _content(path: str) -> bytes:

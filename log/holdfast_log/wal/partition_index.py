@@ -234,13 +234,13 @@ class PartitionIndex:
         return [
             Record(partition, RecordKind.HARD_STATE, self.term, self.commit, self.vote.encode()),
             Record(partition, RecordKind.BOUNDS, self.trimmed_term, self.first - 1, self.bounds().encode()),
-            *([Record(partition, RecordKind.FLAG, 0, 1)] if self.flagged else []),
+            *([Record(partition, RecordKind.FLAG, term=0, index=1)] if self.flagged else []),
             *[peer_record(partition, note) for note in self.peers.values()],
         ]
 
     @staticmethod
     def drop_record(partition: int, term: int, vote: str) -> Record:
-        return Record(partition, RecordKind.DROPPED, term, 0, vote.encode())
+        return Record(partition, RecordKind.DROPPED, term, index=0, payload=vote.encode())
 
     def bounds(self) -> Bounds:
         runs = [(max(start, self.first), term) for start, term in self._runs]

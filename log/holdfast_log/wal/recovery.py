@@ -81,7 +81,9 @@ class Recovery:
                     if len(data) < size:  # only a torn flush can end with zeros, which `data` omits
                         data = data.ljust(size, b"\0")
                         continue
-                    self._classify_unreadable(path, sequence, data, position, end, error, follows)
+                    self._classify_unreadable(
+                        path, sequence, data, position=position, end=end, error=error, follows=follows
+                    )
                 break
             self._index_records(path, sequence, found)
             self.last_flush = LastFlush(sequence, position, position + span)

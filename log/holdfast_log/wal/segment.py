@@ -75,7 +75,7 @@ def decode_segment_header(sector: bytes) -> SegmentHeader:
     if crc != google_crc32c.value(sector[:_CRC_AT] + sector[_CRC_END:]):
         raise BadHeader("the checksum of the header does not match")
     if version > FORMAT_VERSION:
-        return SegmentHeader(version, 0, b"", "", "")
+        return SegmentHeader(version, sequence=0, nonce=b"", cluster="", node="")
     names = sector[_HEADER.size :]
     cluster = names[:cluster_bytes].decode()
     node = names[cluster_bytes : cluster_bytes + node_bytes].decode()
@@ -123,7 +123,7 @@ def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[
                 disk.unlink(path)
             elif name.endswith(SEGMENT_SUFFIX):
                 handle = disk.open(path)
-                segments.append(Segment(0, path, handle, disk.size(handle)))
+                segments.append(Segment(sequence=0, path=path, handle=handle, size=disk.size(handle)))
                 header = _read_header(disk, segments[-1], cluster, node)
                 if nonce and header.nonce != nonce:
                     raise WalCorrupted(path, 0, "the segment belongs to a different WAL than the preceding ones")
@@ -137,7 +137,7 @@ def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[
 def _read_header(disk: Disk, segment: Segment, cluster: str, node: str) -> SegmentHeader:
     path = segment.path
     try:
-        header = decode_segment_header(_read(disk, segment, SECTOR_BYTES, 0))
+        header = decode_segment_header(_read(disk, segment, SECTOR_BYTES, offset=0))
     except BadHeader as error:
         raise WalCorrupted(path, 0, str(error)) from error
     if header.version > FORMAT_VERSION:
@@ -163,7 +163,7 @@ def read_content(disk: Disk, segment: Segment) -> bytes:
         if not _ZEROS.startswith(_read(disk, segment, end - start, start)):
             break
         end = start
-    return _read(disk, segment, end, 0)
+    return _read(disk, segment, end, offset=0)
 
 
 def _read(disk: Disk, segment: Segment, size: int, offset: int) -> bytes:

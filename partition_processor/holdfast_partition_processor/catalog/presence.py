@@ -69,7 +69,7 @@ class Presence:
             if row.has_lost_workers:
                 if self._is_back(row, deployments, now_ms):
                     rows[row.id] = _with_vacancy(row, 0)
-            elif self._has_lasted(row, False, self._grace_ms, now_ms):
+            elif self._has_lasted(row, has_workers=False, duration_ms=self._grace_ms, now_ms=now_ms):
                 rows[row.id] = _with_vacancy(row, now_ms)
             elif self._has_outlived_ramp(row, deployments, now_ms):
                 rows[row.id] = replace(row, use=replace(row.use, share=FULL_SHARE))
@@ -81,7 +81,7 @@ class Presence:
                 for name, use in uses_of(rows.values()).items()
                 if (row := use.in_use.deployment).id != before[name].in_use.deployment.id
                 and not row.has_lost_workers
-                and self._has_lasted(row, False, 0, now_ms)
+                and self._has_lasted(row, has_workers=False, duration_ms=0, now_ms=now_ms)
             ]:
                 rows.update((row.id, _with_vacancy(row, now_ms)) for row in absent)
         return {id: row.use for id, row in rows.items() if row is not deployments[id]}
@@ -91,7 +91,11 @@ class Presence:
 
         One stays if a version in use lacks its fields or its newer inputs: values for it must still be recognized.
         """
-        idle = [row for row in deployments.values() if self._has_lasted(row, False, self._remove_after_ms, now_ms)]
+        idle = [
+            row
+            for row in deployments.values()
+            if self._has_lasted(row, has_workers=False, duration_ms=self._remove_after_ms, now_ms=now_ms)
+        ]
         if not idle:
             return []
         uses, lacked = uses_of(deployments.values()), newer_fields(deployments.values())
@@ -110,12 +114,14 @@ class Presence:
         return seen is not None and seen.has_workers == has_workers and now_ms - seen.since_ms >= duration_ms
 
     def _is_back(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
-        if not self._has_lasted(row, True, 0, now_ms):
+        if not self._has_lasted(row, has_workers=True, duration_ms=0, now_ms=now_ms):
             return False
         uses = uses_of(deployments.values())
         in_use = [uses[service.name].in_use.deployment for service in row.services]
         waits = any(each.has_lost_workers and each.newest_at_ms > row.newest_at_ms for each in in_use)
-        return not waits or self._has_lasted(row, True, min(HEAD_START_MS, self._grace_ms), now_ms)
+        return not waits or self._has_lasted(
+            row, has_workers=True, duration_ms=min(HEAD_START_MS, self._grace_ms), now_ms=now_ms
+        )
 
     def _has_outlived_ramp(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
         """Return whether a ramp has got all work for a while. It ends then, or any old worker could take most of it."""
@@ -123,7 +129,7 @@ class Presence:
             return False
         before_ms = now_ms - min(PROMOTION_MS_MAX, self._remove_after_ms // 2)
         uses, offers = uses_of(deployments.values()), offers_of(deployments.values())
-        return self._has_lasted(row, True, 0, now_ms) and all(
+        return self._has_lasted(row, has_workers=True, duration_ms=0, now_ms=now_ms) and all(
             uses[service.name].in_use.deployment.id == row.id
             and all(each.deployment.use.vacant_since_ms <= before_ms for each in offers[service.name])
             for service in row.services

@@ -102,7 +102,7 @@ def plan_version(
             use = replace(use, choice=OperatorChoice.NONE)
         return Registration(planned.outcome, replace(deployment, use=use))
     deployment = replace(deployment, use=VersionUse(share=offer.share))
-    notes = (*describe_changes(catalog, None, deployment), *_dropped_service_notes(catalog, manifest))
+    notes = (*describe_changes(catalog, known=None, planned=deployment), *_dropped_service_notes(catalog, manifest))
     return Registration(planned.outcome, deployment, notes)
 
 
@@ -132,7 +132,7 @@ def plan_choice(catalog: Catalog, deployment: Deployment, share: int, choice: Op
     if choice is OperatorChoice.ROLLBACK and use == deployment.use:
         return Registration(RegistrationOutcome.UNCHANGED, deployment)
     chosen = replace(number_revisions(deployment, catalog.deployments.values()), use=use)
-    notes = list(describe_changes(catalog, None, chosen)) if share >= FULL_SHARE else []
+    notes = list(describe_changes(catalog, known=None, planned=chosen)) if share >= FULL_SHARE else []
     if share < FULL_SHARE and not deployment.has_lost_workers:
         rows = {id: replace(row, use=_without_rollback(row.use)) for id, row in catalog.deployments.items()}
         uses = uses_of({**rows, chosen.id: chosen}.values())

@@ -82,7 +82,7 @@ class ProcessAddress(msgspec.Struct, frozen=True):
 def parse_address(address: str) -> ProcessAddress:
     """Parse an address without resolving it, so that any of its processes may respond. Raises MalformedAddress."""
     target, secure = _target(address)
-    return ProcessAddress(target, "", address, secure)
+    return ProcessAddress(target, authority="", name=address, secure=secure)
 
 
 def literal_address(address: str) -> ProcessAddress | None:

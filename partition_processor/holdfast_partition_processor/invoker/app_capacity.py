@@ -107,7 +107,7 @@ class AppCapacity:
         """Give an HTTP endpoint the next attempt, because one has ended there."""
         gate = self.find(key)
         if gate is not None and gate.is_http:
-            self._start([gate], 1, None)
+            self._start([gate], 1, session=None)
 
     def _accepting(self, gate: Gate) -> list[Session]:
         return [each for each in self._sessions.connected(gate.key.address)[0] if not each.peer_is_draining]
@@ -162,7 +162,7 @@ class AppCapacity:
             elif loop.time() >= gate.probe_at:
                 size = gate.probe_size
                 gate.probe_at, gate.probe_size = loop.time() + PROBE_SECONDS, min(2 * size, STARTED_AT_ONCE)
-                self._start([gate], size, None)
+                self._start([gate], size, session=None)
         if not self.gates:
             self._timer.cancel()
             self._timer = None

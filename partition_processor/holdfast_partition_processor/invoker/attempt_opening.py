@@ -122,7 +122,7 @@ class Opener:
         target = row.target
         if target.key is None or settings.state_sent is not None:
             return False
-        rows = self._host.read_state(target.service, target.key, None)
+        rows = self._host.read_state(target.service, target.key, names=None)
         return is_large((name, state_value(row) or b"") for name, row in rows)
 
     def read_state(self, target: Target, settings: Settings) -> EagerState:

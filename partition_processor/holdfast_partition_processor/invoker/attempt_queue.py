@@ -197,7 +197,9 @@ class AttemptQueue:
         for key, lane in self._lanes.items():
             reason = self._gates[lane].reason if lane in self._gates else ""
             deployment = self._deployment(lane.first)
-            yield QueueReading(key.service, key.handler, deployment, lane.length, lane.oldest_ms, reason)
+            yield QueueReading(
+                key.service, key.handler, deployment, length=lane.length, oldest_ms=lane.oldest_ms, reason=reason
+            )
 
     def app_lacks(self, attempt: Attempt) -> str:
         """Return what the app of a queued attempt lacks, or nothing if the attempt waits for a slot."""

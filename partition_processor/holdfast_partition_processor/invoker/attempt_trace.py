@@ -150,17 +150,17 @@ class AttemptTrace:
             failure, over = last.failure, isinstance(last.then, GiveUp)
             self._conclude(resolved, failure.message, failure, over)
         elif last.frames[-1].type == M.END:
-            self._conclude(resolved, None, self._failure(), True)
+            self._conclude(resolved, error=None, failure=self._failure(), over=True)
         else:
             how = "checkpoint" if last.frames[-1].type == M.CHECKPOINT else "suspended"
             self._events.append(SpanEvent(time.time_ns(), f"{_LIFECYCLE}{how}"))
-            self._conclude(resolved, None, None, False)
+            self._conclude(resolved, error=None, failure=None, over=False)
 
     def stop(self, failure: Failure, resolved: ResolvedHandler | None) -> None:
         """Export the spans of an invocation that was killed or cancelled, whatever the outcome of its attempt."""
         if self.context.sampled:
             self._pending_spans.clear()
-            self._conclude(resolved, failure.message, failure, True)
+            self._conclude(resolved, failure.message, failure, over=True)
             self.export()
 
     def _conclude(
@@ -175,8 +175,8 @@ class AttemptTrace:
         attributes = (*outer.attributes, ("restate.invocation.attempt", self._attempt), *_deployment(resolved))
         self._pending_spans.append(
             Span(
-                self.context, outer.id, span_name("invocation-attempt", self._invocation.target), INTERNAL,
-                self._started_ns, now_ns, attributes, error, tuple(self._events), self._dropped,
+                self.context, parent_id=outer.id, name=span_name("invocation-attempt", self._invocation.target), kind=INTERNAL,
+                start_ns=self._started_ns, end_ns=now_ns, attributes=attributes, error=error, events=tuple(self._events), events_dropped=self._dropped,
             )
         )  # fmt: skip
         if over:
@@ -218,7 +218,15 @@ class _InvocationSpans:
         # The creation time is in whole milliseconds. It is rounded up so that the span does not precede its parent.
         created_ns = min(self._invocation.created_ms * 1_000_000 + 999_999, until_ns)
         name, parent_id = span_name("invocation-start", self._invocation.target), self._invocation.origin.span_id
-        return Span(self._context, parent_id, name, CONSUMER, created_ns, until_ns, self.attributes)
+        return Span(
+            self._context,
+            parent_id,
+            name,
+            kind=CONSUMER,
+            start_ns=created_ns,
+            end_ns=until_ns,
+            attributes=self.attributes,
+        )
 
     def end(self, failure: Failure | None, now_ns: int) -> Span:
         attributes = self.attributes
@@ -231,7 +239,16 @@ class _InvocationSpans:
                 ("error.message", failure.message),
             )
         name, error = span_name("invocation-end", self._invocation.target), None if failure is None else failure.message
-        return Span(self._invocation.span_context(_END), self.id, name, INTERNAL, now_ns, now_ns, attributes, error)
+        return Span(
+            context=self._invocation.span_context(_END),
+            parent_id=self.id,
+            name=name,
+            kind=INTERNAL,
+            start_ns=now_ns,
+            end_ns=now_ns,
+            attributes=attributes,
+            error=error,
+        )
 
 
 def _deployment(resolved: ResolvedHandler | None) -> Attributes:

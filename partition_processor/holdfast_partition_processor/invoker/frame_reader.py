@@ -317,7 +317,7 @@ class FrameReader(msgspec.Struct, eq=False):
         namespace, key = self.invocation.target.namespace, message.key
         try:
             workflow = catalog.service_for(namespace, message.service_name)
-            call = catalog.call(workflow, catalog.main_handler(workflow), key, None)
+            call = catalog.call(workflow, catalog.main_handler(workflow), key, idempotency_key=None)
             if any(header.key == START_HEADER for header in message.headers):
                 call = replace(call, start=catalog.start_of(workflow, key, message.headers))
             if call.target.namespace != namespace:
@@ -499,7 +499,7 @@ class FrameReader(msgspec.Struct, eq=False):
 
 
 def _refused_call(message: pb.CallCommandMessage, error: CatalogError) -> ResolvedCall:
-    target = Target(message.service_name, message.handler_name, None, HandlerType.SERVICE)
+    target = Target(message.service_name, message.handler_name, key=None, type=HandlerType.SERVICE)
     code = UNKNOWN_TARGET if isinstance(error, UnknownService | UnknownHandler) else BAD_CALL
     return ResolvedCall(target, refusal=Failure(code, without_prefixes(error.message)))
 

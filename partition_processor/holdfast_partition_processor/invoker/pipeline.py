@@ -244,7 +244,7 @@ class Pipeline:
             attempt.detach_stream()
             self._drop(attempt)
         elif attempt is self._current:
-            self._invoker.on_lost(attempt, code, message, delay_ms, together, declined)
+            self._invoker.on_lost(attempt, code, message, delay_ms=delay_ms, together=together, declined=declined)
 
 
 def _wire(attempt: Attempt) -> SessionStream:

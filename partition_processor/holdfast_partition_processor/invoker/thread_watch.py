@@ -67,7 +67,7 @@ class DetachedStops:
 
     def ended(self, address: str, invocation: Invocation) -> None:
         """Stop the invocation's steps in all processes."""
-        self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, None)
+        self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, skip=None)
 
     def resumed(self, address: str, invocation: Invocation, session: Session) -> None:
         """Stop its steps in all processes but the one behind ``session``, where an attempt has just been opened."""

@@ -107,7 +107,7 @@ class LimitMaintenance:
         """Promote up to ``count`` waiters of the lower priority whose first waiter has waited longest."""
         firsts: list[tuple[int, int]] = []  # For each priority, since when its first waiter has waited.
         priority = PRIORITY_FIRST
-        while found := list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), 1)):
+        while found := list(self._storage.scan(t.LIMIT_QUEUE, limit, bytes((priority,)), limit=1)):
             # `place` is the waiter's key in the queue. Its first byte is the priority; lower numbers are served first.
             ((place, waiter),) = found
             firsts.append((waiter.since_ms, place[0]))
@@ -117,7 +117,7 @@ class LimitMaintenance:
             return
         use = Use(state.name, NO_LIMIT, state.limit)  # Nothing is declared, so no step seems to declare it.
         if firsts[0][1] > PRIORITY_FIRST:
-            ((_, head),) = self._storage.scan(t.LIMIT_QUEUE, limit, bytes((firsts[0][1],)), 1)
+            ((_, head),) = self._storage.scan(t.LIMIT_QUEUE, limit, bytes((firsts[0][1],)), limit=1)
             if head.weight and state.limit.has_rate:
                 self._requeue(limit, head, use, PRIORITY_FIRST, PROMOTED_KEY)
         if len(firsts) < 2:
@@ -131,7 +131,17 @@ class LimitMaintenance:
                 self._requeue(limit, waiter, use, to, key)
 
     def _requeue(self, limit: bytes, waiter: Waiter, use: Use, priority: int, key: str) -> None:
-        again = TakeLimit(limit, waiter.id, use, priority, key, waiter.counts, waiter.step, waiter.weight, waiter.hold)
+        again = TakeLimit(
+            id=limit,
+            requester=waiter.id,
+            use=use,
+            priority=priority,
+            key=key,
+            counts=waiter.counts,
+            step=waiter.step,
+            weight=waiter.weight,
+            hold=waiter.hold,
+        )
         with suppress(NotLeader):  # The waiter stays where it is, and the next leader promotes it.
             self._processor.submit_pair(LeaveLimit(limit, waiter.id, waiter.step), again)
 

@@ -324,7 +324,14 @@ class Mover:
         source = self._catalog().deployments.get(self._version_of(row) if self._is_waiting(row) else row.deployment)
         if source is None or not self._is_left(row) or self._old_worker_may_continue(row, source):
             return
-        command = MoveInvocation(row.id, move.target.id, row.deployment, row.incarnation, row.attempt, row.commands)
+        command = MoveInvocation(
+            row.id,
+            deployment=move.target.id,
+            source=row.deployment,
+            incarnation=row.incarnation,
+            attempt=row.attempt,
+            commands=row.commands,
+        )
         settled = asyncio.Event()
         try:
             self._processor.submit(command, settled.set, settled.set)

@@ -57,7 +57,13 @@ def _single(command: c.Many, position: int, invocation_id: bytes) -> c.Command:
         frames = _end_frames(command.values[position], preceding)
     else:
         frames = preceding
-    return c.Effects(invocation_id, 1, frames, command.deployment, command.incarnations[position])
+    return c.Effects(
+        invocation_id,
+        attempt=1,
+        frames=frames,
+        deployment=command.deployment,
+        incarnation=command.incarnations[position],
+    )
 
 
 def _invoke(head: c.CallHead, invocation_id: bytes, body: bytes) -> c.Invoke:

@@ -53,7 +53,7 @@ class UnchunkedResults:
 
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
         start = max(start, prefix)
-        while (found := self._table.page(reader, b"", start, 1)[0]) and found[0][0].startswith(prefix):
+        while (found := self._table.page(reader, b"", start, rows_max=1)[0]) and found[0][0].startswith(prefix):
             yield found[0][0]
             start = found[0][0] + b"\x00"
 

@@ -56,7 +56,7 @@ def is_due(storage: t.TableReader, now_ms: int, retention_ms: int) -> bool:
     return any(
         _stored(storage, key).at_ms < now_ms - kept_ms
         for kind, kept_ms in _retentions(retention_ms).items()
-        for key, _ in storage.scan(t.AUDIT_INDEX, kind, b"", 1)
+        for key, _ in storage.scan(t.AUDIT_INDEX, kind, limit=1)
     )
 
 
@@ -64,7 +64,19 @@ def record_event(storage: t.Storage, now_ms: int, operation: str, target: str, d
     """Append a record of the cluster itself. Offline tools call this too."""
     last = storage.get(t.META, b"", LAST_RECORD)
     id = _hash(operation, now_ms, last)
-    _append(storage, AuditRecord(id, now_ms, CLUSTER, "", operation, target, AuditOutcome.DONE, detail))
+    _append(
+        storage,
+        AuditRecord(
+            id,
+            at_ms=now_ms,
+            caller=CLUSTER,
+            node="",
+            operation=operation,
+            target=target,
+            outcome=AuditOutcome.DONE,
+            detail=detail,
+        ),
+    )
 
 
 def _apply(context: ApplyContext, command: RecordAudit, budget: int) -> bool:
@@ -116,7 +128,15 @@ def _note_pruning(context: ApplyContext, deleted: list[AuditRecord], cause: str)
         id = _hash(PRUNED, context.now_ms // _DAY_MS, owner, cause)
         noted = storage.get(t.AUDIT_INDEX, _IDS, id)
         if not noted:
-            first = AuditRecord(id, context.now_ms, CLUSTER, "", PRUNED, cause, AuditOutcome.DONE)
+            first = AuditRecord(
+                id,
+                at_ms=context.now_ms,
+                caller=CLUSTER,
+                node="",
+                operation=PRUNED,
+                target=cause,
+                outcome=AuditOutcome.DONE,
+            )
             noted = _append(storage, replace(first, service=owner))
         key, count = noted[:8], int.from_bytes(noted[8:]) + added
         storage.put(t.AUDIT, b"", key, replace(_stored(storage, key), detail=f"count={count}"))
@@ -174,7 +194,7 @@ def _delete_oldest(
     """Delete up to ``budget`` records of a kind or a share that are too many or too old, and return them."""
     excess = 0 if kept_max is None else (storage.get(t.META, b"", group) or 0) - kept_max
     deleted: list[AuditRecord] = []
-    for key, _ in list(storage.scan(t.AUDIT_INDEX, group, b"", budget)):
+    for key, _ in list(storage.scan(t.AUDIT_INDEX, group, limit=budget)):
         record = _stored(storage, key)
         if len(deleted) >= excess and (before_ms is None or record.at_ms >= before_ms):
             break

@@ -143,7 +143,7 @@ def _carry_out(context: ApplyContext, command: c.RunJobItem) -> tuple[Outcome, s
 def apply_delete_job(context: ApplyContext, command: DeleteJob) -> None:
     if (key := _key(context, command.job, command.request)) is None:
         return
-    subs = [sub for sub, _ in context.storage.scan(t.JOB_ITEMS, key, b"", DELETED_ITEMS_MAX)]
+    subs = [sub for sub, _ in context.storage.scan(t.JOB_ITEMS, key, limit=DELETED_ITEMS_MAX)]
     for sub in subs:
         context.storage.delete(t.JOB_ITEMS, key, sub)
     if len(subs) == DELETED_ITEMS_MAX:

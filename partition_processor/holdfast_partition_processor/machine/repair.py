@@ -124,7 +124,13 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
         start_new_history(storage, len(partitions), now_ms)
         mark_paused(storage, now_ms)
     return Repairs(
-        lost, forgotten, uncounted, dict(unknown_deployments), dict(unknown_services), sorted(schedules), paused
+        lost,
+        forgotten,
+        uncounted,
+        unknown_deployments=dict(unknown_deployments),
+        unknown_services=dict(unknown_services),
+        schedules=sorted(schedules),
+        displaced=paused,
     )
 
 

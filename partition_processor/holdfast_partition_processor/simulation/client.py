@@ -189,8 +189,12 @@ def edit_state(work: Edit, partitions: int, cluster: Cluster) -> None:
     """Try once to store the edit's number in the object's state, as an operator would."""
     target, value = target_of(work.key), (EDITED_KEY, str(work.number).encode())
     # Set this one value, clear none, and leave the rest of the state in place.
-    command = EditState(target.service, work.key, (value,), (), False, EDIT_REQUEST + work.number)
-    _submit_once(command, partition_of_id(invocation_id_of(target, None, bytes(24)), partitions), cluster)
+    command = EditState(
+        target.service, work.key, set=(value,), clear=(), replace=False, request=EDIT_REQUEST + work.number
+    )
+    _submit_once(
+        command, partition_of_id(invocation_id_of(target, idempotency_key=None, fresh=bytes(24)), partitions), cluster
+    )
 
 
 def _submit_once(command: Command, partition: int, cluster: Cluster) -> None:

@@ -40,7 +40,9 @@ class SimulatedCluster:
         )
         self.catalog = catalog(policy)
         self.nodes = [
-            SimulatedNode(env, number, self.endpoint, self.catalog, self.network, self.leader)
+            SimulatedNode(
+                env, number, self.endpoint, catalog=self.catalog, network=self.network, find_leader=self.leader
+            )
             for number in range(settings.nodes)
         ]
         for number in (*range(settings.partitions), LOG_GROUP):
@@ -86,9 +88,9 @@ class SimulatedCluster:
             self.time,
             rng,
             env.history,
-            env.services,
-            env.now_ms,
-            lambda: env.settings.endpoint_ms * rng.random() / 500,
+            checks=env.services,
+            clock_ms=env.now_ms,
+            latency=lambda: env.settings.endpoint_ms * rng.random() / 500,
         )
         endpoint.suspends = env.settings.suspends
         return endpoint

@@ -53,7 +53,12 @@ class SimulatedCourier:
         if receiver is None or receiver.process is None:
             raise NotLeader(target, None)
         session = _Session(
-            self._process, receiver, receiver.process, target, self._delay, lambda: self._on_closed(target)
+            self._process,
+            receiver,
+            receiving=receiver.process,
+            target=target,
+            delay=self._delay,
+            over=lambda: self._on_closed(target),
         )
         self._sessions[target] = session
         return session

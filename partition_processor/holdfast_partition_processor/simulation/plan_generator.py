@@ -211,7 +211,7 @@ def draw_call(rng: random.Random, at: float, number: int) -> p.ClientCall:
     again = f"once{rng.randrange(5)}" if rng.random() < 0.1 else None
     program = _fixed_program(again) if again else draw_program(rng, key, DEPTH_MAX)
     delay_ms = rng.randrange(1, 500) if rng.random() < 0.1 else 0
-    return p.ClientCall(at, number, program, key, again, delay_ms)
+    return p.ClientCall(at, number, program, key=key, again=again, delay_ms=delay_ms)
 
 
 def draw_log_work(rng: random.Random, at: float, settings: p.Settings) -> p.Work:
@@ -295,7 +295,14 @@ def draw_fault(rng: random.Random, kind: str, at: float, aimed: float, settings:
             point = rng.choice(POINTS) if rng.random() < aimed else ""
             keep = rng.choice(("nothing", "everything", "prefix", "sectors"))
             return p.Crash(
-                at, node, point, rng.choice((1, 1, 2, 5, 20)), kind == "power", keep, rng.random() < 0.5, down
+                at,
+                node,
+                point,
+                nth=rng.choice((1, 1, 2, 5, 20)),
+                power=kind == "power",
+                keep=keep,
+                keep_names=rng.random() < 0.5,
+                down_seconds=down,
             )
         case "stop":
             return p.Stop(at, node, down)
@@ -305,7 +312,7 @@ def draw_fault(rng: random.Random, kind: str, at: float, aimed: float, settings:
             return p.SlowDisk(at, node, rng.choice((0.1, 1.0)), rng.choice((0.02, 0.3)))
         case "error":
             call = rng.choice(("fdatasync", "pwritev", "create", "read", "rename", "sync_directory"))
-            return p.DiskError(at, node, call, errno.EIO, rng.choice((1, 1, 3)), down)
+            return p.DiskError(at, node, call, errno=errno.EIO, times=rng.choice((1, 1, 3)), down_seconds=down)
         case "full":
             return p.FullDisk(at, node, rng.choice((0.1, 1.0)))
         case "tables":

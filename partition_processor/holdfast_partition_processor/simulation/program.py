@@ -110,5 +110,14 @@ def catalog(settings: Settings) -> Catalog:
         )
     )
     # The fields: id, address, creation time, SDK, lowest and highest protocol version, services, their revisions.
-    deployment = Deployment("dp_1", ADDRESS, 0, "simulation", 6, 6, services, (1, 1))
+    deployment = Deployment(
+        id="dp_1",
+        address=ADDRESS,
+        created_at_ms=0,
+        sdk="simulation",
+        min_protocol_version=6,
+        max_protocol_version=6,
+        services=services,
+        revisions=(1, 1),
+    )
     return Catalog.of([deployment], settings)

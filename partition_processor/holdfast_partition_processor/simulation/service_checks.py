@@ -198,7 +198,7 @@ class ServiceChecks:
         """Check the items of an invocation's stream against ``seen``, the results of its steps and calls."""
         names = [name for name in seen if name != "failed" and not name.startswith(("{", QUIET))]
         expected = [item for name in names for item in (name, f"{name} begins", f"{name} ends")]
-        parts, _ = read_stream(reference.storage, invocation_id, 0, sys.maxsize)
+        parts, _ = read_stream(reference.storage, invocation_id, offset=0, bytes_max=sys.maxsize)
         emitted = [value.decode() for part in parts for value in part.values]
         require(emitted == expected, "stream whole", f"{invocation_id.hex()[:16]} emitted {emitted}, not {expected}")
 

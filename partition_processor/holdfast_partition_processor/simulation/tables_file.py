@@ -111,7 +111,7 @@ class TablesFile:
         index, content = image.applied_index, image.content
         handle = self._disk.create(str(path))
         try:
-            write_all(self._disk, handle, [msgspec.msgpack.encode(_Copy(self.partition, index, content))], 0)
+            write_all(self._disk, handle, [msgspec.msgpack.encode(_Copy(self.partition, index, content))], offset=0)
         finally:
             self._disk.close(handle)
         return index

@@ -79,13 +79,13 @@ class Workload:
         return Client(
             call,
             env.settings.partitions,
-            env.rng("client", call.number),
-            self,
-            env.time,
-            env.history,
-            env.milestones,
-            env.services.on_result,
-            env.now_ms,
+            rng=env.rng("client", call.number),
+            cluster=self,
+            time=env.time,
+            history=env.history,
+            milestones=env.milestones,
+            on_result=env.services.on_result,
+            now_ms=env.now_ms,
         )
 
     def _producer(self, number: int) -> Producer:

@@ -152,7 +152,7 @@ class ChunkedTable:
     def groups(self, reader: Callable[[], Any], prefix: bytes, start: bytes) -> Iterator[bytes]:
         start, more = max(start, prefix), True
         while more:
-            invocations, more = self._invocations.page(reader, b"", start, IDS_AT_ONCE)
+            invocations, more = self._invocations.page(reader, group=b"", start=start, rows_max=IDS_AT_ONCE)
             for group, row in invocations:
                 if not group.startswith(prefix):
                     return

@@ -192,7 +192,7 @@ class _MemoryView(MemoryStorage):
             yield pairs[-1][0] + b"\x00", [found for _, found in pairs]
 
     def counted(self, table: Table[Any], start: bytes, kinds: Kinds) -> Iterator[tuple[bytes, KindCounts]]:
-        for end, rows in self.bulk(table, b"", start, None):
+        for end, rows in self.bulk(table, group=b"", start=start, row=None):
             yield end, kinds.count(rows)
 
     def close(self) -> None:

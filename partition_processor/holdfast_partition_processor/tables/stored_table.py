@@ -406,7 +406,7 @@ class StoredTable:
                     if count % HASHED_ROWS == 0:
                         time.sleep(PAUSE_SECONDS)
         except self._library_error as error:
-            raise StoreCorrupted(self._path, str(error), self.name, b"") from error
+            raise StoreCorrupted(self._path, str(error), self.name, key=b"") from error
         return count
 
     def _encoded(self, groups: Mapping[bytes, Rows], deleted: list[bytes]) -> Iterator[tuple[bytes, bytes]]:

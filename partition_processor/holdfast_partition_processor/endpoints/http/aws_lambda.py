@@ -137,7 +137,9 @@ class Function:
     ) -> FunctionCall:
         assert end, "a function receives the whole request at once"
         call = FunctionCall(receiver)
-        call.task = asyncio.get_running_loop().create_task(self._call(method, path, fields, receiver, body, call))
+        call.task = asyncio.get_running_loop().create_task(
+            self._call(method, path, fields, receiver=receiver, body=body, call=call)
+        )
         self._calls.add(call.task)
         call.task.add_done_callback(self._calls.discard)
         return call

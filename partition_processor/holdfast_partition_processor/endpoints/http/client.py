@@ -435,7 +435,7 @@ async def fetch(
     body_bytes_max: int,
 ) -> FetchedResponse:
     """Send one request and return its whole response. Raises HttpFailed."""
-    collector = _ResponseCollector(origin, method, path, fields, body, body_bytes_max)
+    collector = _ResponseCollector(origin, method, path, fields=fields, body=body, body_bytes_max=body_bytes_max)
     origin.connect(collector)
     try:
         async with asyncio.timeout(timeout_s):

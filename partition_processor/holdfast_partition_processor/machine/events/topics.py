@@ -110,7 +110,7 @@ def apply_subscriber_called(context: ApplyContext, response: c.InvocationRespons
     if row is None or (name := unanswered.pop(number, None)) is None:
         return
     receipt = msgspec.json.decode(row.receipt, type=events.Receipt)
-    if response.notification != completion(number, None, None):
+    if response.notification != completion(number, value=None, failure=None):
         receipt.handlers.pop(name, None)
     row = replace(row, receipt=msgspec.json.encode(receipt).decode(), unanswered=tuple(unanswered.items()))
     context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, row)
@@ -122,7 +122,7 @@ def _answer_publisher(context: ApplyContext, row: Publication) -> None:
     if row.publisher is not None:
         caller, number, incarnation = row.publisher
         sink = c.ResponseSink(caller, number, MessageType.PUBLISH_EVENT_COMPLETION, incarnation)
-        context.respond(sink, row.receipt.encode(), None)
+        context.respond(sink, row.receipt.encode(), failure=None)
 
 
 def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: Publication) -> None:
@@ -152,7 +152,7 @@ def _repeat_for_reruns(context: ApplyContext, topic_id: bytes, position: int) ->
 def _answer(context: ApplyContext, command: c.PublishEvent, receipt: str) -> None:
     context.reply(command.request, Outcome.DONE, receipt)
     if command.sink is not None:
-        context.respond(command.sink, receipt.encode(), None)
+        context.respond(command.sink, receipt.encode(), failure=None)
 
 
 def _call_subscriber(context: ApplyContext, command: c.PublishEvent, position: int, number: int) -> tuple[str, str]:
@@ -245,7 +245,7 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         _delete_wait(context, known)
     topic = _topic(context, wait.id)
     if (taken := _taken_by(context, wait)) is not None:
-        context.respond(wait.sink, taken.value, None)
+        context.respond(wait.sink, taken.value, failure=None)
     elif (missed := _missed(context, topic, wait)) is not None:
         if not wait.cancels:
             cursor = _cursor(context, wait)
@@ -264,7 +264,7 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         if wait.until_ms:
             context.set_timer(wait.until_ms, _timeout_timer(wait))
     if wait.cancels:
-        context.respond(wait.sink, str(wait.unwatched_ms).encode(), None)
+        context.respond(wait.sink, str(wait.unwatched_ms).encode(), failure=None)
 
 
 def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:
@@ -382,7 +382,7 @@ def _deliver(context: ApplyContext, wait: c.AwaitEvent, position: int, event: Ke
         taken=(*taken, (wait.sink.completion_id, position))[-events.OWN_WAITS_MAX :],
     )
     _put_cursor(context, wait, cursor, advanced, event.expires_ms)
-    context.respond(wait.sink, event.value, None)
+    context.respond(wait.sink, event.value, failure=None)
 
 
 def _time_out(context: ApplyContext, wait: c.AwaitEvent) -> None:
@@ -397,7 +397,7 @@ def _fail(context: ApplyContext, wait: c.AwaitEvent, code: int, problem: str) ->
     if wait.cancels:
         _cancel(context, wait, failure)
     else:
-        context.respond(wait.sink, None, failure)
+        context.respond(wait.sink, value=None, failure=failure)
 
 
 def _cancel(context: ApplyContext, wait: c.AwaitEvent, cause: c.Failure) -> None:

@@ -37,10 +37,10 @@ def publish(
     update.append_command(context, frame.type, frame.body)
     topic, number = _topic(update.row, message.event, message.key), message.result_completion_id
     if message.HasField("idempotency_key"):
-        identity = event_id(topic, None, message.idempotency_key)
+        identity = event_id(topic, services=None, identity=message.idempotency_key)
     else:
         fresh = references.next_fresh_id(context, update, update.row.target, number, message.task)
-        identity = event_id(topic, None, update.id + fresh[PARTITION_KEY_BYTES:])
+        identity = event_id(topic, services=None, identity=update.id + fresh[PARTITION_KEY_BYTES:])
     trace = frame.resolved.trace if frame.resolved is not None else b""
     headers = [each for each in message.headers if not (trace and each.key in (TRACEPARENT, TRACESTATE))]
     context.send(
@@ -195,12 +195,12 @@ def give_back(
     receiver, sink = _receiver(row, cancels=False), _sink(row, message.result_completion_id)
     context.send(
         c.WithdrawWait(
-            _topic(row, message.event, message.key),
-            receiver,
-            sink,
-            value,
-            received_ms,
-            namespace_of(row.target.service),
+            id=_topic(row, message.event, message.key),
+            receiver=receiver,
+            sink=sink,
+            value=value,
+            received_ms=received_ms,
+            namespace=namespace_of(row.target.service),
         )
     )
 
@@ -208,7 +208,7 @@ def give_back(
 def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.PublishEventCommandMessage) -> None:
     """Complete a copied PublishEvent command whose receipt came too late for the earlier run."""
     receipt, number = msgspec.json.encode(events.Receipt({}, 0, previously_accepted=True)), message.result_completion_id
-    new.complete(context, M.PUBLISH_EVENT_COMPLETION, number, completion(number, receipt, None))
+    new.complete(context, M.PUBLISH_EVENT_COMPLETION, number, completion(number, receipt, failure=None))
 
 
 def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[pb.AwaitEventCommandMessage, int]]:

@@ -73,10 +73,10 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
 def _create(context: ApplyContext, command: c.Invoke) -> None:
     """Handle a call whose id is free."""
     if command.sink is not None and _waits_for_itself(context, command.target, command.sink.caller):
-        context.respond(command.sink, None, locks.self_deadlock(command.target))
+        context.respond(command.sink, value=None, failure=locks.self_deadlock(command.target))
     elif command.sink is not None and command.sink.notification == SUBSCRIBER_CALLED:
         lifecycle.create(context, replace(command, sink=None))
-        context.respond(command.sink, None, None)
+        context.respond(command.sink, value=None, failure=None)
         context.reply(command.request, _ACCEPTED)
     elif command.target.type is _UPDATE:
         context.reply(command.request, _ACCEPTED)  # It may end at once, and its caller must be waiting by then.
@@ -102,7 +102,7 @@ def apply_refuse_call(context: ApplyContext, command: c.RefuseCall) -> None:
         lifecycle.create(context, replace(command.call, execute_at_ms=context.now_ms + 1))  # So that it can't start.
         update = load(context, command.id)
         assert update is not None, "its row was just stored"
-        lifecycle.finish(context, update, None, command.failure)
+        lifecycle.finish(context, update, value=None, failure=command.failure)
 
 
 def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
@@ -175,7 +175,7 @@ def _waits_for_itself(context: ApplyContext, target: c.Target, caller_id: bytes)
 def _refuse_second_run(context: ApplyContext, command: c.Invoke) -> None:
     context.reply(command.request, Outcome.CONFLICT)
     if command.sink is not None:
-        context.respond(command.sink, None, SECOND_RUN)
+        context.respond(command.sink, value=None, failure=SECOND_RUN)
 
 
 def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, command: c.Invoke) -> None:
@@ -188,7 +188,7 @@ def _repeat_scheduled_workflow(context: ApplyContext, update: InvocationUpdate, 
             f"schedule {local_name(first.by_id.decode(errors='replace'))!r}" if first.by is command.by else "a caller"
         )
         message = f"{user} already used the workflow key {first.target.key!r}; give this schedule a key of its own"
-        context.respond(command.sink, None, c.Failure(SECOND_RUN.code, message))
+        context.respond(command.sink, value=None, failure=c.Failure(SECOND_RUN.code, message))
 
 
 def _attach_to_existing(
@@ -206,13 +206,13 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
     """Send an invocation's result to the command's sink, now or on completion; see `Attach`."""
     update = access.load_for(context, command)
     if update is None:
-        context.respond(command.sink, None, NOT_FOUND if command.wait or command.must_exist else None)
+        context.respond(command.sink, value=None, failure=NOT_FOUND if command.wait or command.must_exist else None)
     elif command.wait or update.row.status is Status.COMPLETED:
         if command.adopts and _has_unique_id(update) and update.row.status is not Status.COMPLETED:
             update.save(context, update.row.status, by_id=command.sink.caller)
         _subscribe(context, update, command.sink)
     else:
-        context.respond(command.sink, None, None)
+        context.respond(command.sink, value=None, failure=None)
 
 
 def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.ResponseSink) -> None:

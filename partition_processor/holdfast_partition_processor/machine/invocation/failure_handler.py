@@ -44,7 +44,9 @@ def callee_id(row: Invocation, handler: FailureHandler) -> bytes:
     else:
         fresh = derived_fresh_id(row.id, _COMPLETION_ID, row.incarnation)
     # Only rows of SPREAD_CALLS_FORMAT or later have a call seed.
-    return invocation_id_of(target, None, colocate_with_limit(fresh, handler.flow, only_tight=bool(row.call_seed)))
+    return invocation_id_of(
+        target, idempotency_key=None, fresh=colocate_with_limit(fresh, handler.flow, only_tight=bool(row.call_seed))
+    )
 
 
 def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failure: Failure) -> None:
@@ -70,7 +72,7 @@ def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failur
 def _target(row: Invocation, handler: FailureHandler) -> Target:
     if handler.type in _KEYED and row.target.key is not None:
         return Target(handler.service, handler.handler, row.target.key, HandlerType(handler.type))
-    return Target(handler.service, handler.handler, None, HandlerType.SERVICE)
+    return Target(handler.service, handler.handler, key=None, type=HandlerType.SERVICE)
 
 
 def _input(context: ApplyContext, row: Invocation) -> pb.InputCommandMessage:

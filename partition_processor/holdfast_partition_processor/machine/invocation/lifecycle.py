@@ -488,7 +488,7 @@ def _fail_updates(context: ApplyContext, run: InvocationUpdate, cause: Failure |
     )
     for update_id in run.row.updates:
         if (update := waiting_update(context, update_id)) is not None:
-            finish(context, update, None, failure)
+            finish(context, update, value=None, failure=failure)
     run.row = run.row.with_extras(updates=())
 
 
@@ -514,7 +514,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
             context.send(Kill(callee, parent=update.id))
     left_calls.kill_all(context, update)
     hold_release.await_unknown_batch(context, update.row)
-    finish(context, update, None, KILLED)
+    finish(context, update, value=None, failure=KILLED)
 
 
 def _has_unrecorded_detached_steps(context: ApplyContext, update: InvocationUpdate) -> bool:

@@ -30,8 +30,8 @@ def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | No
     if row.status is not Status.COMPLETED:
         return None
     if row.failure is not None:
-        return InvocationCompleted(row.id, None, row.failure)
-    return InvocationCompleted(row.id, result_value(storage, row), None)
+        return InvocationCompleted(row.id, value=None, failure=row.failure)
+    return InvocationCompleted(row.id, result_value(storage, row), failure=None)
 
 
 def result_value(storage: TableReader, row: Invocation) -> bytes:

@@ -85,7 +85,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     if command.start is not None:
         workflow_updates.start_if_absent(context, command.start)
     if command.sink is not None:
-        context.respond(command.sink, None, _undeliverable(access.load_for(context, command)))
+        context.respond(command.sink, value=None, failure=_undeliverable(access.load_for(context, command)))
     update = _recipient(context, command)
     if update is None:
         return
@@ -120,7 +120,7 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         return
     if not update.row.has_started:
         lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)
-        lifecycle.finish(context, update, None, lifecycle.CANCELLED)
+        lifecycle.finish(context, update, value=None, failure=lifecycle.CANCELLED)
         context.reply(command.request, Outcome.DONE)
         return
     context.reply(command.request, Outcome.APPENDED)

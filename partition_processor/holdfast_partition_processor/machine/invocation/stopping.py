@@ -50,7 +50,7 @@ def reach_deadline(context: ApplyContext, update: InvocationUpdate) -> None:
         return
     if row.status is not Status.INVOKED and not row.has_reached_app:
         lifecycle.report_to_trace(context, update, cause)
-        lifecycle.finish(context, update, None, cause)
+        lifecycle.finish(context, update, value=None, failure=cause)
     elif row.stop is None and not signals.was_just_cancelled(context, update):
         _stop(context, update, cause)
 
@@ -95,7 +95,7 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
     for _, callee in pending_calls(context.storage, update.id):
         context.send(Cancel(callee))
     update.row = replace(update.row, last_failure=last)
-    lifecycle.finish(context, update, None, cause)
+    lifecycle.finish(context, update, value=None, failure=cause)
 
 
 def _stop(context: ApplyContext, update: InvocationUpdate, cause: Failure) -> None:

@@ -44,7 +44,7 @@ def _end_sleep(context: ApplyContext, invocation_id: bytes, completion_id: int) 
     update = load(context, invocation_id)
     if update is not None and update.row.status is not _COMPLETED:
         update.sleeps -= 1
-        update.complete(context, _SLEEP_COMPLETION, completion_id, completion(completion_id, None, None))
+        update.complete(context, _SLEEP_COMPLETION, completion_id, completion(completion_id, value=None, failure=None))
         lifecycle.save_and_wake(context, update)
 
 
@@ -105,7 +105,7 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         case TimerKind.EXPIRY, _ if _expires_now(update.row, extra):
             failure = lifecycle.EXPIRED if context.format >= EXPIRY_FAILURE_FORMAT else _EXPIRED_BEFORE_FORMAT_3
             if not members.withdraw(context, update.row, failure):
-                lifecycle.finish(context, update, None, failure)
+                lifecycle.finish(context, update, value=None, failure=failure)
         case TimerKind.DEADLINE, status if status is not _COMPLETED and update.row.deadline_at_ms:
             stopping.reach_deadline(context, update)
         case TimerKind.PURGE_JOURNAL, Status.COMPLETED:

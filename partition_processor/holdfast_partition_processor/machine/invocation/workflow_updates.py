@@ -121,7 +121,7 @@ def _refuse(context: ApplyContext, update: InvocationUpdate, failure: c.Failure)
     if row.idempotency_key is not None:  # A request that has lost its leader must still find the row.
         kept_ms = max(row.journal_retention_ms, row.completion_retention_ms)
         update.row = replace(row, completion_retention_ms=0, journal_retention_ms=kept_ms)
-    lifecycle.finish(context, update, None, failure)
+    lifecycle.finish(context, update, value=None, failure=failure)
 
 
 def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdateCommandMessage) -> None:

@@ -120,7 +120,7 @@ def sleep(context: ApplyContext, update: InvocationUpdate, message: pb.SleepComm
     """Set a durable timer that completes the sleep; see `timers.apply_timer_fired`."""
     number, wake_up_ms = message.result_completion_id, message.wake_up_time
     if wake_up_ms <= context.now_ms:
-        update.complete(context, M.SLEEP_COMPLETION, number, completion(number, None, None))
+        update.complete(context, M.SLEEP_COMPLETION, number, completion(number, value=None, failure=None))
         return
     update.sleeps += 1
     context.set_timer(wake_up_ms, t.timer(TimerKind.SLEEP, update.id, number))
@@ -185,14 +185,14 @@ def _trim_list(context: ApplyContext, update: InvocationUpdate, message: pb.Trim
 def _get_promise(context: ApplyContext, update: InvocationUpdate, message: pb.GetPromiseCommandMessage) -> None:
     promise = promises.read(context, update, message.key)
     if promises.is_completed(promise):
-        _complete(context, update, M.GET_PROMISE, message, promise.value, promise.failure)
+        _complete(context, update, M.GET_PROMISE, message=message, value=promise.value, failure=promise.failure)
     else:
         promises.subscribe(context, update, message.key, promise, _sink(update, M.GET_PROMISE, message))
 
 
 def _peek_promise(context: ApplyContext, update: InvocationUpdate, message: pb.PeekPromiseCommandMessage) -> None:
     promise = promises.read(context, update, message.key)
-    _complete(context, update, M.PEEK_PROMISE, message, promise.value, promise.failure)
+    _complete(context, update, M.PEEK_PROMISE, message=message, value=promise.value, failure=promise.failure)
 
 
 def complete_promise(

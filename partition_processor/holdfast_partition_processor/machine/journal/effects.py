@@ -138,7 +138,7 @@ def _checkpoint(context: ApplyContext, update: InvocationUpdate, frame: c.Stored
     elif (rest := batches.leave_out(context, update.id, frozenset(message.left_out))) is not None:
         checkpoint.apply_checkpoint(context, update, ep.Checkpoint(input=rest, awakeables=update.row.awakeables))
     else:
-        lifecycle.finish(context, update, None, batches.NO_VALID_ITEM)
+        lifecycle.finish(context, update, value=None, failure=batches.NO_VALID_ITEM)
     return True
 
 
@@ -259,6 +259,6 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
             if stacktrace and context.format >= ENDINGS_FORMAT:
                 last = replace(last, failure=replace(last.failure, metadata=(("stacktrace", stacktrace),)))
             update.row = replace(update.row, last_failure=last)
-            lifecycle.finish(context, update, None, command.failure)
+            lifecycle.finish(context, update, value=None, failure=command.failure)
         case c.Unwind() | c.GiveUp():
             stopping.unwind(context, update, last)

@@ -45,7 +45,7 @@ def read(context: ApplyContext, update: InvocationUpdate, message: pb.ReadListCo
                 f"with these {len(positions):,} items the invocation would have read {total:,} bytes from lists, the "
                 f"limit is {READ_BYTES_MAX:,}; read fewer items, or continue after ctx.checkpoint"
             )
-            update.complete(context, _COMPLETION, number, completion(number, None, Failure(413, problem)))
+            update.complete(context, _COMPLETION, number, completion(number, value=None, failure=Failure(413, problem)))
             return
         _pin(context, update, found, total)
     body = pb.Notification(completion_id=number, list_range=found).SerializeToString()

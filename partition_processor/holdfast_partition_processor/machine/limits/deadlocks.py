@@ -92,7 +92,7 @@ def apply_end_deadlock(context: ApplyContext, command: c.EndDeadlock) -> None:
             holds.fail_wait(context, update, hold, failure)
     elif _is_queued_call(row) and row.status_ms == command.since_ms:
         problem = f"the call of {row.target.local_path} can never start: {cause}"
-        lifecycle.finish(context, update, None, c.Failure(holds.DEADLOCK, problem))
+        lifecycle.finish(context, update, value=None, failure=c.Failure(holds.DEADLOCK, problem))
 
 
 def _victims(row: Invocation, awaited: list[Node]) -> Iterator[Victim]:
@@ -170,7 +170,7 @@ def _awaited_by_invocation(context: ApplyContext, update: InvocationUpdate) -> l
             return _awaited_commands(context, update, frozenset(waiting.completions))
         case Status.INVOKED if any(step.waits_since_ms for step in row.steps):  # Such a handler is never suspended.
             is_quiet = context.now_ms - row.modified_ms >= holders.SEARCH_INTERVAL_MS
-            return _awaited_commands(context, update, None) if is_quiet else []
+            return _awaited_commands(context, update, numbers=None) if is_quiet else []
         case _:
             return []
 

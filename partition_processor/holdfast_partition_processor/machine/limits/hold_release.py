@@ -52,7 +52,7 @@ def drop_timer(context: ApplyContext, invocation_id: bytes, hold: Hold) -> None:
 
 def withdraw(context: ApplyContext, update: InvocationUpdate, hold: Hold) -> None:
     """End the wait of a hold. If its permit is on the way, that is released on arrival."""
-    replace_hold(update, hold, None)
+    replace_hold(update, hold, new=None)
     drop_timer(context, update.id, hold)
     permits.send(context, c.LeaveLimit(limit_id(hold.name), update.id, hold.ticket))
 
@@ -100,7 +100,7 @@ def end_all(context: ApplyContext, update: InvocationUpdate, *, keeps_borrowed: 
             withdraw(context, update, hold)
             continue
         callees = (*hold.callees, *(callee for callee, numbers in calls if hold.lender or hold.number in numbers))
-        replace_hold(update, hold, None)
+        replace_hold(update, hold, new=None)
         _leave(context, update.id, LeftHold(replace(hold, callees=callees), has_ended=True))
 
 

@@ -70,7 +70,7 @@ def repair_holds(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Ho
         storage = partitions[partition_of_id(limit, len(partitions))]
         storage.put(t.LIMIT_HOLDERS, limit, t.number_key(hold.index), Holder(invocation_id, hold.ticket, hold.since_ms))
         if unclaimed.pop((limit, hold.index), None) is None:
-            state = storage.get(t.LIMITS, b"", limit) or LimitState(hold.name, NO_LIMIT, None, 0)
+            state = storage.get(t.LIMITS, b"", limit) or LimitState(hold.name, NO_LIMIT, rule=None, version=0)
             state = holders.with_index(state, hold.index, is_held=True)
             storage.put(t.LIMITS, b"", limit, replace(state, used=state.used + 1))
     messages: list[HoldMessage] = [

@@ -138,7 +138,7 @@ def apply_hold_answered(context: ApplyContext, command: c.HoldAnswered) -> None:
         return
     hold_release.drop_timer(context, update.id, hold)
     if isinstance(answer, c.Failure):
-        hold_release.replace_hold(update, hold, None)
+        hold_release.replace_hold(update, hold, new=None)
         _fail(context, update, hold.number, answer)
     else:
         index = min(max(answer, 0), INDEXES_MAX)  # A log may hold any number.
@@ -209,4 +209,4 @@ def _hold_of(update: InvocationUpdate, number: int) -> Hold | None:
 
 
 def _fail(context: ApplyContext, update: InvocationUpdate, number: int, failure: c.Failure) -> None:
-    update.complete(context, _COMPLETION, number, completion(number, None, failure))
+    update.complete(context, _COMPLETION, number, completion(number, value=None, failure=failure))

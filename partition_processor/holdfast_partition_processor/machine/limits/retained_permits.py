@@ -71,7 +71,9 @@ def apply_release_permits(context: ApplyContext, command: c.ReleasePermits) -> N
 def all_releases(storage: t.TableReader) -> list[c.ReleasePermits]:
     """Return the commands that release everything retained in a partition."""
     return [
-        c.ReleasePermits(key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"), True)
+        c.ReleasePermits(
+            key[:INVOCATION_ID_BYTES], int.from_bytes(key[INVOCATION_ID_BYTES:], "big"), is_unconfirmed=True
+        )
         for key, retained in storage.scan(t.RETAINED_PERMITS, b"")
         for _ in retained
         if key != _key(key[:INVOCATION_ID_BYTES], UNWATCHED_STEPS)

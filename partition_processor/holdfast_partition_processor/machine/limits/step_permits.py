@@ -76,7 +76,9 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         position = queue_position(context, own or Flow())
         request = c.TakeLimit(limit_id(use.name), update.id, use, *position, step=number, weight=weight)
         if permits.acquire(context, request):
-            existing = StepPermit(number, use.name, 0, weight, permits.granted_slot(context, request))
+            existing = StepPermit(
+                number, use.name, waits_since_ms=0, weight=weight, slot_ms=permits.granted_slot(context, request)
+            )
         else:
             existing = StepPermit(number, use.name, max(context.now_ms, 1), weight)
         update.steps = (*update.steps, existing)

@@ -131,7 +131,7 @@ def _delete_invocation(context: ApplyContext, sub: bytes, row: Invocation) -> No
         lifecycle.report_to_trace(context, update, DELETED)
         if row.status is Status.INVOKED:
             context.actions.append(AbortAttempt(row.id))
-        lifecycle.finish(context, update, None, DELETED)
+        lifecycle.finish(context, update, value=None, failure=DELETED)
         context.drop_timer(context.now_ms + DETACHED_STEP_MS, t.timer(TimerKind.HOLD, row.id))
     if (completed := load(context, row.id)) is not None:
         retention.purge(context, completed)

@@ -108,9 +108,10 @@ def refuse_if_closed(context: ApplyContext, command: c.Command) -> bool:
     failure = c.Failure(contents.DELETED.code, being_deleted(namespace))
     context.reply(getattr(command, "request", 0), Outcome.NAMESPACE_CLOSED, failure.message)
     if isinstance(command, c.Invoke | c.NotifySignal) and command.sink is not None:
-        context.respond(command.sink, None, failure)
+        context.respond(command.sink, value=None, failure=failure)
     if isinstance(command, c.Invoke) and load(context, command.id) is None:
-        context.actions.append(InvocationCompleted(command.id, None, failure))  # A plain call asks for no reply.
+        # A plain call asks for no reply.
+        context.actions.append(InvocationCompleted(command.id, value=None, failure=failure))
         context.storage.delete_group(t.BATCH_ITEMS, command.id)  # It may be the run of a batch.
     return True
 

@@ -96,7 +96,7 @@ def delete_all(context: ApplyContext, run: InvocationUpdate) -> None:
     workflow, key = run.row.target.service, run.row.target.key or ""
     for sub, promise in list(context.storage.scan(t.PROMISES, run.object)):
         for sink in () if is_completed(promise) else promise.waiting:
-            context.respond(sink, None, WORKFLOW_PURGED)
+            context.respond(sink, value=None, failure=WORKFLOW_PURGED)
         if context.format < PROMISE_TERMS_FORMAT:
             continue
         if any(sink.caller == run.id for sink in promise.waiting):

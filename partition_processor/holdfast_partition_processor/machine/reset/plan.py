@@ -128,7 +128,7 @@ def plan_reset(
         doubts.append("it has succeeded")
     may_be_undone = bool(aftermath.cleanup) or aftermath.failure_handler is not None
     advice = _ADVICE_ON_UNDONE_WORK if may_be_undone and not renews and not with_caller else ""
-    return ResetPlan(run, cut, reopened, renews, state, tuple(doubts), advice)
+    return ResetPlan(run, cut, reopened, renews=renews, state=state, doubts=tuple(doubts), advice=advice)
 
 
 def _read_run(storage: t.TableReader, row: Invocation) -> RecordedRun:

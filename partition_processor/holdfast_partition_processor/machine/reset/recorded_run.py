@@ -100,7 +100,9 @@ class RecordedRun:
                     self._completions[entry.message.completion_id] = entry
             else:
                 message, marks = RULES[code].message.FromString(body), pb.IssuedAt.FromString(body)
-                entry = Entry(index, len(self.commands) + 1, code, frame, message, marks)
+                entry = Entry(
+                    index, number=len(self.commands) + 1, code=code, frame=frame, message=message, issued_at=marks
+                )
                 self.commands.append(entry)
                 self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
             self.entries.append(entry)

@@ -82,18 +82,18 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
     if callee is None:
         if sink is not None:
             problem = f"the result of {encode_invocation_id(command.id)} is no longer retained; reset from its call"
-            context.respond(sink, None, c.Failure(404, problem))
+            context.respond(sink, value=None, failure=c.Failure(404, problem))
         return
     failure = callee.row.failure
     if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == lifecycle.KILLED):
         try:
-            plan = plan_reset(context.storage, callee.row, "", context.now_ms, with_caller=True)
+            plan = plan_reset(context.storage, callee.row, from_step="", now_ms=context.now_ms, with_caller=True)
             plan.check(force=False)
         except ResetRefused as refused:
             if sink is not None:
                 why = refused.detail or "its journal is no longer retained"
                 problem = f"{failure.message}; {encode_invocation_id(command.id)} was not reset with its caller: {why}"
-                context.respond(sink, None, replace(failure, message=problem))
+                context.respond(sink, value=None, failure=replace(failure, message=problem))
             return
         _reset(context, callee, plan, deployment="", key=b"")
     if sink is not None:
